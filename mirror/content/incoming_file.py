@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from io import FileIO
 
-    from mirror.oci import Digest
+    from mirror.oci import Digest, Hasher
 
 
 READ_BYTES: Final = 1024 * 1024
@@ -41,6 +41,8 @@ class IncomingFile:
         self.written = 0
         self._make = make
         self._hash = digest.hasher() if digest else None
+        self._digest = digest
+        self._overwritten = False
         self._prepare = prepare
         self._lock = threading.Lock()
         self._file: FileIO | None = None
@@ -80,12 +82,8 @@ class IncomingFile:
     def extend(self, stop: int) -> None:
         """What was put there is written now, up to `stop`. It is read once more if it is to be hashed."""
         with self._adding() as file:
-            while self._hash is not None and self.written < stop:
-                part = os.pread(file, min(READ_BYTES, stop - self.written), self.written)
-                if not part:
-                    raise NoRoomError("what was put there cannot be read")
-                self._hash.update(part)
-                self.written += len(part)
+            if self._hash is not None:
+                _hash_part(file, self.written, stop, self._hash)
             self.written = stop
 
     def reader(self) -> int:
@@ -100,11 +98,19 @@ class IncomingFile:
             yield None if self._ended or self._file is None else self._file.fileno()
 
     def finish(self) -> str:
-        """Add nothing any more; the digest of what was written, in hex, or "" when it is not hashed or had ended."""
+        """Add nothing any more; the digest of what was written, in hex, or "" when that is not known."""
         with self._lock:
-            ended = self._ended
-            self._end()
-            return "" if ended or self._hash is None else self._hash.hexdigest()
+            try:
+                if self._ended or self._hash is None or self._digest is None:
+                    return ""
+                if self._overwritten:
+                    self._hash = self._digest.hasher()
+                    _hash_part(self._open().fileno(), 0, self.written, self._hash)
+                return self._hash.hexdigest()
+            except NoRoomError:
+                return ""
+            finally:
+                self._end()
 
     def _add(self, file: int, part: bytes | memoryview) -> None:
         stop = self.written + len(part)
@@ -127,6 +133,8 @@ class IncomingFile:
             yield file
         finally:
             os.close(file)
+            with self._lock:  # a piece whose answer was late may cover bytes that were hashed meanwhile
+                self._overwritten |= position < self.written
 
     @contextmanager
     def _adding(self) -> Iterator[int]:
@@ -153,3 +161,15 @@ class IncomingFile:
         self._ended = True
         if self._file is not None:
             self._file.close()
+
+
+def _hash_part(file: int, start: int, stop: int, hasher: Hasher) -> None:
+    while start < stop:
+        try:
+            part = os.pread(file, min(READ_BYTES, stop - start), start)
+        except OSError as error:
+            raise NoRoomError(error.errno, error.strerror) from error
+        if not part:
+            raise NoRoomError("what was put there cannot be read")
+        hasher.update(part)
+        start += len(part)

@@ -103,3 +103,12 @@ def test_without_a_descriptor_for_a_pipe_the_bytes_are_read(tmp_path: Path, monk
         assert file.write_from(ours, 1000) == 100
     file.finish()
     assert (tmp_path / "file").read_bytes() == DATA[:100]
+
+
+@pytest.mark.parametrize("late", [DATA[1000:], bytes(10) + DATA[1010:]], ids=["right", "wrong"])
+def test_the_digest_is_that_of_the_file_also_when_a_piece_covers_bytes_that_were_hashed(tmp_path, late):
+    file = incoming(tmp_path / "file")
+    file.write([DATA[:2000]])
+    file.put(late, 1000)
+    file.extend(len(DATA))
+    assert file.finish() == Digest.of((tmp_path / "file").read_bytes()).hex
