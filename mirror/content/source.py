@@ -41,8 +41,8 @@ class Request:
     gives the first byte. `missed` names the members that were asked and did not give it, so that the next source passes
     them over; all copies of a request share it. `past_mirrors` tells that the registry itself is to be asked, and none
     of its mirrors. `user_agent` is the client's name, which a registry may want to know. `gaps` are those of the file
-    that whoever asks puts the object into: it takes pieces in any order. What is done for the request is noted in its
-    `trace`.
+    that whoever asks puts the object into: it takes pieces in any order. `slot_at` names a holder at which this node
+    has an upload slot for the object already. What is done for the request is noted in its `trace`.
     """
 
     repository: Repository
@@ -61,6 +61,7 @@ class Request:
     protection: str = field(default="", repr=False, compare=False)
     missed: set[str] = field(default_factory=set, repr=False, compare=False)
     gaps: Gaps | None = field(default=None, repr=False, compare=False)
+    slot_at: str = field(default="", repr=False, compare=False)
     trace: RequestTrace = field(default_factory=RequestTrace, repr=False, compare=False)
 
     @property
@@ -102,6 +103,19 @@ class Body(Protocol):
         ...
 
 
+class Stream(Protocol):
+    """A body that comes on one connection from a peer."""
+
+    @property
+    def came(self) -> int:
+        """How many bytes are here, also while the consumer takes a piece."""
+        ...
+
+    def leave(self) -> None:
+        """Let it break off here, which is not the peer's fault."""
+        ...
+
+
 @dataclass(slots=True)
 class Content:
     """An open object: what it is, which part of it is given (`positions`), by whom, and the bytes.
@@ -114,7 +128,7 @@ class Content:
     and `relays` those through which any of them came that did not give them: it grows likewise.
     `judge` decides when the source is too slow, where more is known than the floor rate. `unshared` is to be called
     when others cannot follow what was opened for them as well. `only_reader`: the source has the whole object and
-    gives it to nobody else at the moment, so nobody is expected to follow.
+    gives it to nobody else at the moment, so nobody is expected to follow. `stream` is what the body begins with.
     """
 
     descriptor: Descriptor
@@ -130,6 +144,7 @@ class Content:
     judge: RateJudge | None = None
     unshared: Callable[[], None] = lambda: None
     only_reader: bool = False
+    stream: Stream | None = None
 
     def __post_init__(self) -> None:
         self.source = self.source or self.origin

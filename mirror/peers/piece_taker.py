@@ -375,7 +375,7 @@ class _StreamBody:
                     yield piece
                     position += moved(piece)
         except UnavailableError:
-            if not self._stream.left:
+            if not (self._stream.left and self._gaps.wanted):
                 raise
         finally:
             self._gaps.on_wanted = lambda: None
@@ -426,7 +426,7 @@ def _read_gift(answer: PeerResponse, objects: Sequence[tuple[_Object, Wanted]]) 
     pieces = each.gaps.pieces
     piece = positions.start // pieces.piece_bytes
     end = min((piece + 1) * pieces.piece_bytes, pieces.size)
-    if int(size) != pieces.size or positions.stop != end or len(positions) != answer.length or not positions:
+    if size != str(pieces.size) or positions.stop != end or len(positions) != answer.length or not positions:
         raise UnavailableError("it gave no piece")
     if positions.start % pieces.piece_bytes != wanted.begun.get(piece, 0):
         raise UnavailableError("it gave another part of a piece than was asked for")

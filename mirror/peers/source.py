@@ -151,6 +151,8 @@ class Peers:
 
         # What is verified first is here when it is answered, and would come twice, be it from another zone.
         hedges = request.hashes and request.kind is Kind.BLOB
+        if request.slot_at:
+            holders = [holder for holder in holders if holder.target.name == request.slot_at] or holders
         return await self._in_turn(holders, request, search, ask, HOPS_MAX, hedges=hedges)
 
     async def reopen(self, request: Request) -> bool:
@@ -319,7 +321,7 @@ class Peers:
         if isinstance(content.body, MemoryBody):
             self._fetched(holder.zone, len(content.body.data))
             return content
-        content.body = PeerBody(
+        content.body = content.stream = PeerBody(
             content.body, holder, self._ranking, self._fetched, lambda error: self._note(holder, request, error)
         )
         return content
@@ -471,9 +473,14 @@ class PeerBody(ObservedBody):
     def took(self, size: int) -> None:
         self._fetched(self._holder.zone, size)
 
+    @property
+    def came(self) -> int:
+        """See `mirror.content.source.Stream`."""
+        return self._body.came if isinstance(self._body, PeerResponse) else self.taken
+
     def leave(self) -> None:
         """Let it break off here, which is not the holder's fault."""
-        if isinstance(self._body, PeerResponse):
+        if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be another's
             self.left = True
             self._body.cut()
 

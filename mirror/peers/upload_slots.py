@@ -141,6 +141,8 @@ class UploadSlots:
         try:
             if not children:
                 send = self._telling_only(digest, child, send)
+            elif self._only.get(digest) == child and b"range" not in dict(scope["headers"]):
+                del self._only[digest]  # it begins again, with a copy for others (`mirror.transfers.straight`)
             await self._app(scope, receive, _telling(load, send))
         finally:
             self._answers.remove(keeps_up)
@@ -172,7 +174,7 @@ class UploadSlots:
         if not near(child) and len(alike) >= FAR_CHILDREN_MAX:
             return True
         if self._surroundings.chains():
-            # Who comes back got nothing from the only reader, which keeps no copy, and begins the chain.
+            # Who comes back got nothing from the only reader, which is too far ahead, and begins the chain.
             came_back = child in self._sent_on.get(digest, ())
             return len(alike - {self._only.get(digest) if came_back else None}) > beyond and not spare
         return len(members) >= CHILDREN_MAX + beyond and not spare

@@ -7,7 +7,7 @@ waits asks with its own credentials. A registry that does not answer is the same
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -16,7 +16,7 @@ from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
 from mirror.content.resuming import resuming
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
-from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, UnavailableError
+from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import ByteRange, Digest, Kind
 from mirror.transfers.in_memory import InMemory
 from mirror.transfers.spool import SpoolFile
@@ -63,7 +63,7 @@ class Transfers:
         self._transfers: dict[Key, Transfer] = {}
         self._openings: dict[Key, _Opening] = {}
         self._running: set[Transfer] = set()
-        self._straight: dict[Key, Gaps] = {}
+        self._straight: dict[Key, StraightBody] = {}
         self._small: InMemory[Key] = InMemory(LINGER_S)
 
     async def __aenter__(self) -> Transfers:
@@ -90,8 +90,8 @@ class Transfers:
     def pieces(self, registry: str, digest: Digest) -> Pieces | None:
         """Those of an object that is in flight here, for another node that wants them: so this one takes some too."""
         key = registry, Kind.BLOB, digest
-        transfer = self._transfers.get(key)
-        gaps = self._straight.get(key) if transfer is None else transfer.gaps
+        transfer, straight = self._transfers.get(key), self._straight.get(key)
+        gaps = transfer.gaps if transfer else straight.request.gaps if straight else None
         if gaps is not None:
             gaps.want()
             return gaps.pieces
@@ -127,10 +127,22 @@ class Transfers:
 
     async def follow(self, request: Request) -> Content | None:
         """What a transfer gives that is under way or about to begin; waits for its first bytes, right or not."""
-        opening = self._openings.get(_key(request))
-        if opening is not None:
+        key = _key(request)
+        while opening := self._openings.get(key):
             await opening.over.wait()
+        straight = self._straight.get(key)
+        if straight and _is_whole(request) and key not in self._transfers and (again := straight.restart()):
+            await self._restart(straight, again)
         return await self.join(request, verified=False)
+
+    async def _restart(self, straight: StraightBody, request: Request) -> None:
+        """Make a transfer of what goes straight on. If that fails, its reader goes on undisturbed."""
+        with suppress(SourceError, OSError):
+            content = await self._begin(request, straight.source, verify=False, instead_of=straight)
+            if content is not None:
+                if transfer := self._transfers.get(_key(request)):
+                    straight.move_to(transfer)
+                await content.body.aclose()
 
     def unread(self, request: Request) -> None:
         """Whoever opened an object first did not want its bytes: the next that opens it is the first."""
@@ -187,9 +199,13 @@ class Transfers:
             else:
                 transfer.go_on(resuming(source, rest, content))
 
-    async def _begin(self, request: Request, source: Source, *, verify: bool) -> Content | None:
+    async def _begin(
+        self, request: Request, source: Source, *, verify: bool, instead_of: StraightBody | None = None
+    ) -> Content | None:
         whole = replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as unless_used:
+            if instead_of is not None:
+                await instead_of.release()
             replaced = self._transfers.get(_key(request))
             if replaced is not None and not replaced.readers:
                 await replaced.aclose()  # nobody will find it any more, and it takes room in the spool
@@ -201,16 +217,15 @@ class Transfers:
                 whole = replace(whole, gaps=gaps)
                 opening.gaps = gaps
             content = await source.open(whole)
+            content.only_reader &= instead_of is None
             verify |= hashed_on_its_way(whole, content.descriptor.size)
             key, size = _key(request), content.descriptor.size
             if gaps is not None and content.positions != range(gaps.pieces.size):
                 await unless_used.aclose()
                 file = gaps = None
-            if gaps is not None and content.only_reader and isinstance(file, SpoolFile):
+            if content.only_reader and isinstance(file, SpoolFile):
                 unless_used.pop_all()
-                content.unshared()
-                content.body = self._until_wanted(whole, source, content, file)
-                return content
+                return self._straight_on(whole, source, content, file)
             if file is None:
                 file = await self._store.ingest(whole, size) if content.positions and size is not None else None
                 if file is None and self._small.keep(key, content) and (small := self._small.open(key, request)):
@@ -221,36 +236,32 @@ class Transfers:
                 unless_used.pop_all()
         if file is not None:
             return await self.join(request)
-        content.unshared()
         if not verify:
-            return content
+            return self._straight_on(replace(whole, gaps=None), source, content, None)
+        content.unshared()
         await content.body.aclose()
         return None
 
-    def _until_wanted(self, request: Request, source: Source, content: Content, file: SpoolFile) -> StraightBody:
-        """What goes straight on to its only reader, and becomes a transfer when other nodes want it too."""
-        key, gaps, shared = _key(request), request.gaps, False
-        assert gaps is not None
+    def _straight_on(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
+        """A content that is no transfer. If that is for want of readers, it becomes one when other nodes ask for it."""
+        key = _key(request)
 
-        async def share(rest: Content) -> Content | None:
-            nonlocal shared
-            assert rest.positions is not None
+        def share(rest: Content, file: SpoolFile) -> Transfer | None:
             if key in self._transfers:
                 return None
-            shared = True
-            file.skip(rest.positions.start)
-            self._transfers[key] = self._transfer(key, resuming(source, request, rest), file, gaps)
-            return await self.join(request.in_part(ByteRange.starting_at(rest.positions.start)))
+            self._transfers[key] = self._transfer(key, resuming(source, request, rest), file, request.gaps)
+            return self._transfers[key]
 
-        async def end() -> None:
-            if self._straight.get(key) is gaps:
+        def over(body: StraightBody) -> None:
+            if self._straight.get(key) is body:
                 del self._straight[key]
-            if not shared:
-                await gaps.stop(for_good=True)
-                await file.abort()
 
-        self._straight[key] = gaps
-        return StraightBody(content, gaps, share, end)
+        content.unshared()
+        if content.only_reader and content.positions:
+            content.body = self._straight[key] = StraightBody(
+                request, source, content, file=file, share=share, over=over
+            )
+        return content
 
     @asynccontextmanager
     async def _opening(self, request: Request) -> AsyncIterator[_Opening]:
@@ -271,7 +282,7 @@ class Transfers:
     def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
         """Where to put a content that the store does not keep.
 
-        What nobody else reads goes straight on: who comes later gets the beginning from where this one got it.
+        What nobody else reads goes straight on (`mirror.transfers.straight`).
         """
         digest, size = content.descriptor.digest, content.descriptor.size
         if content.positions and size is not None and (verify or not content.only_reader):

@@ -161,6 +161,12 @@ class Transfer:
         source, self._counts_as = self._counts_as, "in_flight"
         return replace(content, positions=positions, body=body, source=source)
 
+    def take_over(self, positions: range) -> Body:
+        """The rest of an answer that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
+        if not self.joinable or positions.start < self._start:
+            raise LeftBehindError("the transfer that was to give the rest is gone")
+        return TransferBody(self, positions, gathers=self._window is None)
+
     def _open_apart(self, positions: range) -> Content | None:
         """A part of a piece, of which more is here than what is written, or will be next."""
         gaps = self.gaps

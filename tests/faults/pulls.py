@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from dataclasses import dataclass
 from unittest.mock import patch
 
 from mirror.content.gaps import Gaps
+from mirror.transfers.single_flight import Transfers
+from mirror.transfers.straight import StraightBody
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
@@ -99,6 +102,29 @@ async def as_image_alone(scene: Scene, agent: Agent, path: str) -> None:
     await scene.pull(agent, path)
 
 
+async def followed(scene: Scene, agent: Agent, path: str) -> None:
+    """The only reader of a blob, until another node asks for it: then it goes on from a transfer."""
+    straight_on, pieces, asking = Transfers._straight_on, StraightBody.pieces, []
+
+    async def follow(transfers, request):
+        if content := await transfers.follow(request):
+            await content.body.aclose()
+
+    def asked_at_once(transfers, request, *rest):
+        if not asking:
+            asking.append(asyncio.create_task(follow(transfers, request)))
+        return straight_on(transfers, request, *rest)
+
+    async def after_that(body):
+        await asyncio.gather(*asking)
+        async with aclosing(pieces(body)) as given:
+            async for piece in given:
+                yield piece
+
+    with patch.object(Transfers, "_straight_on", asked_at_once), patch.object(StraightBody, "pieces", after_that):
+        await as_image_alone(scene, agent, path)
+
+
 async def in_ranges(scene: Scene, agent: Agent, path: str) -> None:
     """Four parts at once."""
     size = len(scene.registry.objects[path])
@@ -150,6 +176,7 @@ WAYS = (
         Way("in pieces, from a peer with a layout", STREAMED, "runtime", held_by("keeper"), as_image),
         Way("in pieces, from a peer with containerd", STREAMED, "keeper", held_by("runtime"), as_image),
         Way("straight on, from a peer with a layout", STREAMED, "runtime", held_by("keeper"), as_image_alone),
+        Way("straight on, then followed", STREAMED, "runtime", held_by("keeper"), followed),
         Way("in pieces, leader and follower", STREAMED, "runtime", nothing, as_images),
     ]
 )

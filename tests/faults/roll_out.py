@@ -19,33 +19,36 @@ import uvloop
 
 from mirror.cluster.roster import Place, Roster
 from mirror.content.gaps import Gaps
+from mirror.peers.upload_slots import CHAIN_MAX
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
 SIZE = 15_000_000
 BYTES_S = "6000000"
 SPREAD_S = 0.5
 REGISTRY_PAUSE_S = 0.1
+RESTART_PAUSE_S = 0.6
+"""The roll-out is to be under way still when an agent has started again, also on a busy machine."""
 
 
 @contextmanager
-def small_pieces():
-    """Pieces of objects that a test can send."""
+def small_pieces(chain_max: int = 0):
+    """Pieces of objects that a test can send, in zones of more than `chain_max` nodes."""
     with (
         patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
         patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 256 * 1024),
         patch("mirror.peers.piece_giver.STREAMS_MAX", 2),
-        patch("mirror.peers.upload_slots.CHAIN_MAX", 0),
+        patch("mirror.peers.upload_slots.CHAIN_MAX", chain_max),
         patch("mirror.app.Watchdog"),
     ):
         yield
 
 
 @asynccontextmanager
-async def roll_out(takers: int, old: int = 0):
+async def roll_out(takers: int, old: int = 0, chain_max: int = 0):
     """One agent that keeps what it gets, and others whose runtimes do; all send slowly. The `old` know no pieces."""
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="skvaller-roll-out-")))
-        stack.enter_context(small_pieces())
+        stack.enter_context(small_pieces(chain_max))
         registry = Registry()
         server = await asyncio.start_server(registry.serve, HOST, 0, limit=1 << 20)
         stack.callback(server.close)
@@ -99,6 +102,24 @@ async def together(*, held: bool, spread_s: float = 0.0, old: int = 0) -> None:
         assert len(here.gets(path)) <= 1, here.gets(path)
 
 
+async def chained(*, old: int) -> None:
+    """One node reads a layer alone, until others want it too: its holder does not send it twice."""
+    async with roll_out(3, old, CHAIN_MAX) as (here, agents):
+        path = here.put(SIZE)
+        image = here.registry.put_image(path)
+        await here.place(here.keeper, path)
+        for agent in agents:
+            await here.pull(agent, image)
+        begun = asyncio.Event()
+        first = asyncio.create_task(ask(agents[1].port, path, begun=begun.set))
+        await begun.wait()
+        await asyncio.gather(*(here.pull(agent, path, alone=True) for agent in agents[2:]))
+        assert (await first).body == here.registry.objects[path]
+        assert not here.gets(path)
+        sent = await here.keeper.metric('skvaller_content_bytes_total{face="peer"')
+        assert SIZE <= sent < 1.9 * SIZE, sent / SIZE
+
+
 async def restless() -> None:
     """Clients hang up in the middle, and come again for the rest."""
     rng = random.Random(7)
@@ -141,7 +162,10 @@ async def orphaned(*, crash_s: float, comes_back: bool = False) -> None:
         process.kill()
         assert not (await leading).complete
         if comes_back:
+            here.registry.pause_s = RESTART_PAUSE_S
             leader, _ = await stack.enter_async_context(doomed(here, agents))
+            assert (await ask(leader.port, path, read_bytes=1)).status == 200
+            here.registry.pause_s = REGISTRY_PAUSE_S
             pulls.append(asyncio.create_task(here.pull(leader, path, alone=True)))
         await asyncio.gather(*pulls)
         assert len(here.gets(path)) == 2, here.gets(path)
@@ -191,6 +215,8 @@ CASES = {
     "nobody has it, one after the other": partial(together, held=False, spread_s=SPREAD_S),
     "one node has it, and two know no pieces": partial(together, held=True, old=2),
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
+    "others join the only reader": partial(chained, old=0),
+    "others join the only reader, and none knows pieces": partial(chained, old=3),
     "clients hang up and come again": restless,
     "the node that leads crashes before it gave anything": partial(orphaned, crash_s=0.0),
     "the node that leads crashes and comes back": partial(orphaned, crash_s=0.8, comes_back=True),

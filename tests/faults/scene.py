@@ -84,6 +84,8 @@ class Registry:
                 if method == "GET":
                     for position in range(start, stop, 500_000):
                         await asyncio.sleep(self.pause_s)
+                        if writer.is_closing():
+                            return
                         writer.write(data[position : min(stop, position + 500_000)])
                         await writer.drain()
         writer.close()
@@ -106,8 +108,10 @@ class Answer:
     complete: bool
 
 
-async def ask(port: int, path: str, part: tuple[int, int | None] = (0, None), read_bytes: int | None = None) -> Answer:
-    """Ask for an object, or a part of it; `read_bytes`: hang up after so many."""
+async def ask(
+    port: int, path: str, part: tuple[int, int | None] = (0, None), read_bytes: int | None = None, begun=lambda: None
+) -> Answer:
+    """Ask for an object, or a part of it; `read_bytes`: hang up after so many. `begun` is told of the head."""
     reader, writer = await asyncio.open_connection(HOST, port)
     wanted = f"Range: bytes={part[0]}-{'' if part[1] is None else part[1] - 1}\r\n" if part != (0, None) else ""
     line = f"GET /v2/{REPOSITORY}/{path}?ns={NAME} HTTP/1.1"
@@ -116,6 +120,7 @@ async def ask(port: int, path: str, part: tuple[int, int | None] = (0, None), re
     try:
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
         length = int(head.partition("content-length: ")[2].partition("\r\n")[0])
+        begun()
         while len(body) < (length if read_bytes is None else min(length, read_bytes)):
             chunk = await reader.read(1 << 20)
             if not chunk:
@@ -149,13 +154,17 @@ class Agent:
     async def knows(self, members: int) -> bool:
         """Whether it answers, and knows so many others."""
         try:
-            reader, writer = await asyncio.open_connection(HOST, self.metrics)
+            return await self.metric("skvaller_gossip_members_normal ") == members
         except ConnectionError:
             return False
+
+    async def metric(self, prefix: str) -> float:
+        """The sum of the series whose lines begin so."""
+        reader, writer = await asyncio.open_connection(HOST, self.metrics)
         writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         said = await reader.read()
         writer.close()
-        return b"\nskvaller_gossip_members_normal %d.0" % members in said
+        return sum(float(line.split()[-1]) for line in said.decode().splitlines() if line.startswith(prefix))
 
     async def stop(self) -> None:
         """End it."""

@@ -1,0 +1,105 @@
+"""The only reader of a blob keeps no copy, until another node asks for it."""
+
+from __future__ import annotations
+
+from contextlib import aclosing, asynccontextmanager
+
+import pytest
+
+from mirror.content.source import ObservedBody, read_all, read_chunks
+from mirror.errors import LeftBehindError, RefusedError, UnavailableError
+from mirror.transfers import straight
+from tests.unit.transfers.test_transfer import BLOB, CHUNK_BYTES, DATA, Tap, place
+
+
+class Connection(ObservedBody):
+    left = False
+
+    @property
+    def came(self):
+        return self.taken
+
+    def leave(self):
+        self.left = True
+
+    def took(self, size):
+        if self.left:
+            raise UnavailableError("it was left")
+
+
+class Holder(Tap):
+    name = "holder"
+
+    async def open(self, request):
+        content = await super().open(request)
+        content.holder, content.givers, content.only_reader = self.name, [self.name], True
+        content.body = content.stream = Connection(content.body)
+        return content
+
+
+@asynccontextmanager
+async def reading(here, holder, size):
+    """The only reader has so much meanwhile, and gets all the right bytes afterwards."""
+    content = await here.open(holder)
+    async with aclosing(content.body), aclosing(read_chunks(content.body)) as chunks:
+        first = [await anext(chunks) for _ in range(size // CHUNK_BYTES)]
+        assert len(here.transfers) == 0
+        yield content
+        assert b"".join(first + [chunk async for chunk in chunks]) == DATA
+
+
+@pytest.mark.parametrize("size", [0, CHUNK_BYTES, len(DATA) // 4])
+async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_connection(tmp_path, size):
+    holder = Holder()
+    async with place(tmp_path) as here:
+        async with reading(here, holder, size) as first:
+            for _ in range(2):
+                second = await here.transfers.follow(BLOB)
+                assert await read_all(second.body, len(DATA)) == DATA
+        assert [request.slot_at for request in holder.opened] == ["", "holder"]
+        assert first.stream.came <= size + CHUNK_BYTES
+
+
+async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
+    holder = Holder()
+    async with place(tmp_path) as here, reading(here, holder, len(DATA) // 2):
+        assert await here.transfers.follow(BLOB) is None
+    assert len(holder.opened) == 1
+
+
+async def test_a_reader_that_began_long_ago_does_not_begin_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(straight, "RESTART_S_MAX", -1)
+    async with place(tmp_path) as here, reading(here, Holder(), CHUNK_BYTES):
+        assert await here.transfers.follow(BLOB) is None
+
+
+@pytest.mark.parametrize("failure", [UnavailableError("gone"), RefusedError(401, {}, b"")])
+async def test_a_source_that_fails_the_second_time_disturbs_nobody(tmp_path, failure):
+    holder = Holder()
+    async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES):
+        holder.failures.append(failure)
+        assert await here.transfers.follow(BLOB) is None
+
+
+async def test_without_room_in_the_spool_the_reader_goes_on_and_tries_once(tmp_path):
+    holder = Holder()
+    async with place(tmp_path, 0) as here, reading(here, holder, CHUNK_BYTES):
+        assert [await here.transfers.follow(BLOB) for _ in range(2)] == [None, None]
+    assert len(holder.opened) == holder.closed == 2
+
+
+async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
+    holder = Holder()
+    async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES) as first:
+        holder.name = "another"
+        await (await here.transfers.follow(BLOB)).body.aclose()
+    assert first.givers == ["holder", "another"]
+
+
+async def test_a_reader_that_paused_until_the_transfer_ended_may_ask_the_holder_again(tmp_path):
+    async with place(tmp_path) as here:
+        first = await here.open(Holder())
+        await (await here.transfers.follow(BLOB)).body.aclose()
+        here.transfers.end_unread(BLOB.repository.registry, [BLOB.digest])
+        with pytest.raises(LeftBehindError):
+            await read_all(first.body, len(DATA))
