@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from mirror.swarm.pieces import Arrival, Pieces, Wanted
     from mirror.swarm.taking import Contacts, Pace
 
-GIVES: Final = 4
+GIVES: Final = 6
 """How many pieces a node gives at a time: as many as it takes (`mirror.swarm.taking.TAKES`). One more or less than that
 makes a roll-out slower."""
 NAMES: Final = 4

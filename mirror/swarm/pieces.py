@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-PIECES: Final = 128
+PIECES: Final = 256
 """A large object has so many pieces, or half as many, or something between: fewer spread later, and more cost more."""
-PIECE_BYTES_MIN: Final = 8 * 1024 * 1024
+PIECE_BYTES_MIN: Final = 4 * 1024 * 1024
 """A question and its answer cost as much CPU as half a megabyte of bytes."""
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
-WINDOW_PIECES: Final = 32
+WINDOW_PIECES: Final = 64
 """How far beyond the first piece that it lacks a node asks for others. It bounds what lies in the spool before the
 runtime reads it; below 0.1 of the object a roll-out takes longer."""
 

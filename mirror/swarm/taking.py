@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from mirror.swarm.pieces import Arrival, Wanted
 
-TAKES: Final = 4
+TAKES: Final = 6
 """How many pieces are on their way to a node at a time. More make a roll-out a little faster, and cost more."""
 CONTACTS_MAX: Final = 32
 """How many members a node remembers that take part."""
