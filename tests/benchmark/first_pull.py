@@ -1,12 +1,14 @@
 """The first pull of a new image in a cluster at rest: how much longer it takes through the mirror.
 
     python -m tests.benchmark.first_pull [--pulls N] [--away-ms N] [--registry-ms N] [--without claims|fetches]
+        [--containerd]
 
 Four agents, each in a network namespace of its own; one after the other pulls an image of 12 small layers that nobody
 has. Baseline: the same client asks the registry itself for the same image right after that. With `--away-ms` each
 question to a coordinator takes longer, as between zones; with `--registry-ms` each answer of the registry. With
-`--without` four more agents, which claim or fetch nothing before a client asks, pull in turns with the others. Needs
-root and the lab's tools.
+`--without` four more agents, which claim or fetch nothing before a client asks, pull in turns with the others. With
+`--containerd` real runtimes pull and unpack, and the baseline is as many nodes without an agent. Needs root and
+the lab's tools.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ import asyncio
 import statistics
 from pathlib import Path
 
+from mirror.herd.claims import YOUNG_S
 from mirror.herd.early_claims import EXPECTED_MAX
 from mirror.transfers.early import AHEAD
 from tests.benchmark.dead_ends import LAYERS, pull
 from tests.benchmark.figures import figure
-from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met
+from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met, start_agents
 from tests.lab import Lab, Node, Registry
 
 AGENTS = 4
@@ -63,6 +66,24 @@ async def cluster(lab: Lab, registry: Registry, code: Path) -> list[Node]:
     return nodes
 
 
+async def with_containerd(pulls: int, registry_s: float) -> None:
+    async with Lab.open() as lab:
+        registry = await lab.add_registry()
+        sides = {side: await lab.add_nodes(AGENTS) for side in ("from the registry itself", "through the mirror")}
+        await start_agents(sides["through the mirror"], registry)
+        await asyncio.sleep(YOUNG_S)
+        registry.be_away(registry_s)
+        took: dict[str, list[float]] = {side: [] for side in sides}
+        for number in range(pulls):
+            image = await registry.publish(f"lib/new{number}:v1", LAYERS)
+            for side in sorted(sides, reverse=bool(number % 2)):
+                took[side].append(await sides[side][number % AGENTS].pull(image.name))
+        for side, times in took.items():
+            figure(f"a pull {side}, median", 1000 * statistics.median(times), "ms")
+        direct, mirrored = map(statistics.median, took.values())
+        figure("extra time", 100 * (mirrored / direct - 1), "%", 3)
+
+
 async def main(pulls: int, away_s: float, registry_s: float, without: str) -> None:
     async with Lab.open() as lab:
         registry = await lab.add_registry()
@@ -90,5 +111,9 @@ if __name__ == "__main__":
     parser.add_argument("--away-ms", type=float, default=0.0)
     parser.add_argument("--registry-ms", type=float, default=0.0)
     parser.add_argument("--without", choices=["claims", "fetches"], default="")
+    parser.add_argument("--containerd", action="store_true")
     options = parser.parse_args()
-    asyncio.run(main(options.pulls, options.away_ms / 1000, options.registry_ms / 1000, options.without))
+    if options.containerd:
+        asyncio.run(with_containerd(options.pulls, options.registry_ms / 1000))
+    else:
+        asyncio.run(main(options.pulls, options.away_ms / 1000, options.registry_ms / 1000, options.without))

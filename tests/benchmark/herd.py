@@ -1,7 +1,8 @@
 """A herd: many nodes pull a new image at the same moment, and what that costs the registry and each of them.
 
     python -m tests.benchmark.herd [--nodes N] [--containerds N] [--mbit N] [--layers MB,MB,...] [--spool MB]
-        [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--json FILE] [--plot FILE]
+        [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--released]
+        [--json FILE] [--plot FILE]
 
 Real agents, each in a network namespace with a link of `--mbit` in each direction; some nodes have a real containerd,
 which pulls by CRI through a spool of `--spool` MB, the others a client that behaves like one
@@ -10,7 +11,8 @@ registry is Debian's docker-registry with Bearer tokens. Counted is what leaves 
 runtimes that fell back to it.
 
 Baseline: without a mirror every node takes one copy from the registry. Times are in units of F/u, the time that the
-image takes over one link.
+image takes over one link. With `--control` all nodes first pull such an image without agents. With `--released` the
+agents are those of the first release.
 
 `--kill-leaders` crashes whole nodes, a sixth of that time apart, each the one that has fetched most; each comes back
 and pulls anew. `--kill-coordinator` kills an agent for good, and its runtime goes on without it. Needs root and the
@@ -38,7 +40,9 @@ from tests.benchmark.figures import figure, quantile
 from tests.benchmark.herd_plot import to_svg
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, eventually
 from tests.lab import Lab, Login
+from tests.lab.control_group import cpu_s
 from tests.lab.process import run
+from tests.lifecycle.versions import RELEASED, source
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -66,6 +70,8 @@ class Options:
     kill_leaders: int = 0
     kill_coordinator: bool = False
     public: bool = False
+    control: bool = False
+    released: bool = False
 
 
 async def main(options: Options, out: Path | None, plot: Path | None) -> None:
@@ -75,15 +81,24 @@ async def main(options: Options, out: Path | None, plot: Path | None) -> None:
         machines = await lab.add_machines(options.nodes - options.containerds)
         nodes = [*runtimes, *machines]
         image = await registry.publish("lib/app:v1", [megabytes * MEGABYTE for megabytes in options.layers])
-        agents = await start(nodes, runtimes, registry, options)
+        control_s = await without_mirror(nodes, runtimes, registry, options) if options.control else None
+        code = source(RELEASED, lab.directory) if options.released else ROOT
+        agents = await start(nodes, runtimes, registry, options, code)
         if options.warm:
-            await runtimes[0].pull(image.name, auth=auth(registry))
+            await runtimes[0].pull(image.name, auth=auth(registry), timeout_s=PULL_S_MAX)
             await asyncio.sleep(SETTLE_S)
             registry.forget()
         for node in nodes:
             await limit(node, options.mbit)
+        used = {agent.process.pid: cpu_s(agent.process.pid) for agent in agents}
         took, notes = await herd(nodes[1:] if options.warm else nodes, runtimes, agents, registry, image, options)
+        running = [agent.process.pid for agent in agents if agent.process.running]
+        used_s = sum(cpu_s(pid) - used.get(pid, 0) for pid in running)
         result = await report(took, notes, agents, registry, image, options)
+        figure("CPU of the agents that still run", used_s / (len(took) * image.size() / 1e9), "s/GB")
+        if control_s is not None:
+            figure("pull without the mirror, slowest", control_s / unit(image, options), "F/u")
+            figure("the slowest with the mirror, against that", max(took) / control_s, "x", 1.2)
         if out is not None:
             out.write_bytes(orjson.dumps(result, option=orjson.OPT_INDENT_2))
         if plot is not None:
@@ -91,11 +106,27 @@ async def main(options: Options, out: Path | None, plot: Path | None) -> None:
             plot.write_text(to_svg({f"{options.nodes} agents": [each / unit_s for each in sorted(took)]}))
 
 
+async def without_mirror(
+    nodes: Sequence[Node], runtimes: Sequence[Node], registry: Registry, options: Options
+) -> float:
+    """How long the slowest takes while no agent runs."""
+    image = await registry.publish("lib/control:v1", [megabytes * MEGABYTE for megabytes in options.layers])
+    for node in nodes:
+        await limit(node, options.mbit)
+    took, _ = await herd(nodes, runtimes, [], registry, image, Options())
+    for node in runtimes:
+        await node.remove(image.name)
+    registry.forget()
+    return max(took)
+
+
 def auth(registry: Registry) -> tuple[str, str] | None:
     return (registry.login.username, registry.login.password) if registry.login else None
 
 
-async def start(nodes: Sequence[Node], runtimes: Sequence[Node], registry: Registry, options: Options) -> list[Agent]:
+async def start(
+    nodes: Sequence[Node], runtimes: Sequence[Node], registry: Registry, options: Options, code: Path
+) -> list[Agent]:
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes[:3])
     agents = []
     for number, node in enumerate(nodes):
@@ -103,7 +134,7 @@ async def start(nodes: Sequence[Node], runtimes: Sequence[Node], registry: Regis
         if node not in runtimes:
             layout = node.directory / "layout"
             extra += ["--store", "oci-layout", "--layout-dir", layout, "--layout-bytes-max", "4G"]
-        agents.append(Agent(node, seeds, [registry], extra))
+        agents.append(Agent(node, seeds, [registry], extra, code))
     await asyncio.gather(*(agent.process.start() for agent in agents))
 
     async def all_met() -> bool:
@@ -130,8 +161,8 @@ async def limit(node: Node, mbit: int) -> None:
     """
     await node.run("sysctl", "-qw", "net.ipv4.tcp_congestion_control=reno")
     rate = ("root", "tbf", "rate", f"{mbit}mbit", "burst", "256kb", "latency", "100ms")
-    await run("tc", "qdisc", "add", "dev", node.link, *rate)
-    await node.run("tc", "qdisc", "add", "dev", "eth0", *rate)
+    await run("tc", "qdisc", "replace", "dev", node.link, *rate)
+    await node.run("tc", "qdisc", "replace", "dev", "eth0", *rate)
 
 
 @dataclass
@@ -326,7 +357,7 @@ def parse() -> tuple[Options, Path | None, Path | None]:
     for name in ("nodes", "containerds", "mbit", "spool", "zones", "kill_leaders"):
         parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=getattr(defaults, name))
     parser.add_argument("--layers", type=lambda text: tuple(map(int, text.split(","))), default=defaults.layers)
-    for name in ("warm", "kill_coordinator", "public"):
+    for name in ("warm", "kill_coordinator", "public", "control", "released"):
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--plot", type=Path, help="draw how many nodes have the image when, as SVG")

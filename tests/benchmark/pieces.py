@@ -1,9 +1,9 @@
-"""What a roll-out in pieces costs agents, against the chain that a few nodes form else.
+"""What a roll-out in pieces costs agents, against the chain of a small zone and the tree of the first release.
 
     python -m tests.benchmark.pieces [--mbit N,N,...] [--megabytes N] [--takers N] [--rounds N]
 
 One agent has a layer, others get it at the same moment, each over a link of `--mbit` in each direction. Their clients
-are curl. Printed are, for each speed, the medians of both ways: how long the slowest took, in units of F/u (the layer
+are curl. Printed are, for each speed, the medians of each way: how long the slowest took, in units of F/u (the layer
 by a link), and the CPU of all agents for each GB that was delivered. Needs root and the lab's tools.
 """
 
@@ -21,7 +21,7 @@ from tests.benchmark.measure import Server
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met, eventually
 from tests.lab import Lab
 from tests.lab.process import run
-from tests.lifecycle.versions import eager
+from tests.lifecycle.versions import RELEASED, eager, source
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -73,13 +73,13 @@ async def fetch(node: Node, registry: Registry, path: str) -> None:
 
 
 async def main(options: argparse.Namespace) -> None:
-    """Measure both ways by turns, and print."""
+    """Measure the ways by turns, and print."""
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test")
         nodes = await lab.add_machines(1 + options.takers)
         image = await registry.publish("lib/app:v1", [options.megabytes * MEGABYTE])
         print(f"{options.takers} nodes get {options.megabytes} MB that one node has")
-        ways = {"chain": ROOT, "pieces": eager(lab.directory / "eager")}
+        ways = {"release": source(RELEASED, lab.directory), "chain": ROOT, "pieces": eager(lab.directory / "eager")}
         for mbit in map(int, options.mbit.split(",")):
             for node in nodes:
                 await limit(node, mbit)
