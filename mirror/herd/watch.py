@@ -123,8 +123,7 @@ class HerdWatch:
         """The herd of an object: its nodes by name, each with the one that gives to it (`giver`; "" is the registry).
 
         `in_pieces` names those that give it pieces now. `answers` tells whether a node spoke for itself; else nothing
-        but its giver is known. `unasked` counts those
-        for whom there was no time.
+        but its giver is known. `unasked` counts those for whom there was no time.
         """
         async with self._turn:
             loop = asyncio.get_running_loop()

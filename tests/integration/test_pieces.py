@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 from pathlib import Path
 
@@ -65,6 +66,25 @@ async def test_agents_that_know_no_pieces_share_a_roll_out_with_those_that_do(la
     await pull_everywhere(nodes, image)
     assert copies(registry, image) <= 1.05
     assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
+
+
+async def test_the_command_shows_how_much_a_node_has_and_who_gives_it_pieces(lab: Lab, tmp_path: Path) -> None:
+    registry, (giver, taker) = await lab.add_registry(), await lab.add_nodes(2)
+    image = await registry.publish("lib/app:v1", [30 * MEGABYTE])
+    [layer] = image.layers()
+    await giver.pull(image.name)
+    code = eager(tmp_path, 256 * 1024)
+    agents = await start_agents([giver, taker], registry, extra=("--upload-rate", "1M"), code=code)
+    await eventually(lambda: heard(agents, giver.name, layer), 10)
+
+    async def shown() -> bool:
+        printed = await agents[0].command("herd", str(layer), "--registry", registry.name)
+        return bool(re.search(rf"{taker.name} .*[1-9].* of 30.* in pieces from {giver.name}", printed))
+
+    async with asyncio.TaskGroup() as tasks:
+        pulling = tasks.create_task(taker.pull(image.name))
+        await eventually(shown, 25)
+        pulling.cancel()
 
 
 @pytest.mark.timeout(400)  # each agent is updated once nobody pulls on its node

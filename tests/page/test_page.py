@@ -186,6 +186,7 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
             assert re.search(r"now\s+[1-9][0-9.]* [kM]B/s\s+[1-9][0-9.]* [kM]B/s to other nodes", tiles), tiles
             await _see_whole_herd(visit, names, digest)
             await visit.look(screenshots, "herd-whole")
+            await _see_pieces(visit, names)
         for each in pulls:
             each.cancel()
 
@@ -202,6 +203,20 @@ async def _see_whole_herd(visit: Visit, names: list[str], digest: str) -> None:
     await visit.page.focus("#herd [data-key='close']")
     await asyncio.sleep(2)  # it is drawn anew meanwhile
     assert await visit.page.evaluate("document.activeElement.dataset.key") == "close"
+
+
+async def _see_pieces(visit: Visit, names: list[str]) -> None:
+    """Ten nodes form a chain, so the agent's answer is changed to what it says in a large zone."""
+
+    async def in_pieces(route):
+        await route.fulfill(json=herd)
+
+    async with visit.page.expect_response("**/herd?*") as asked:
+        pass
+    herd = await (await asked.value).json()
+    herd["nodes"][0]["in_pieces"] = names[1:3]
+    await visit.page.route("**/herd?*", in_pieces)
+    await visit.until(f"document.getElementById('herd').innerText.includes('in pieces from {names[1]}, {names[2]}')")
 
 
 async def test_a_thousand_nodes_stay_usable(tmp_path: Path, screenshots: Path | None) -> None:
