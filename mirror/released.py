@@ -6,7 +6,6 @@ The tables; `gossip.released` does it, and is loaded when somebody asks for a fo
 from __future__ import annotations
 
 import sys
-from importlib.abc import MetaPathFinder
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
@@ -164,7 +163,9 @@ NAMES: Final[Mapping[str, str]] = {
 }
 
 
-class _WhenAsked(MetaPathFinder):
+class _WhenAsked:
+    """A finder for `sys.meta_path`; its base class in `importlib.abc` takes long to load."""
+
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:

@@ -1,13 +1,8 @@
-"""Which version this is: that of the installed distribution."""
+"""Which version this is. To look it up with `importlib.metadata` would take a twentieth of an agent's start."""
 
 from __future__ import annotations
 
-from importlib.metadata import PackageNotFoundError, version
-
 
 def installed_version() -> str:
-    """The version; words instead when the code runs from its source."""
-    try:
-        return version("skvaller")
-    except PackageNotFoundError:
-        return "(not installed: run from its source)"
+    """The version, as in `pyproject.toml`."""
+    return "0.1.0"

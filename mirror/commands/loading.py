@@ -3,7 +3,7 @@
 Python looks for garbage while it loads, and there is none to speak of. And `dataclasses` writes methods as text, which
 is compiled at each start: a quarter of what it takes to load an agent. Here they are kept compiled, beside Python's own
 bytecode, and found by their text, so that none can be that of another class. Where no file can be written, all is
-compiled as ever.
+compiled as ever. Of some libraries only the modules are loaded that an agent needs.
 
 `python -m mirror.commands.loading` writes the files, for an image that stays as it is.
 """
@@ -17,7 +17,7 @@ import os
 import sys
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from importlib.util import MAGIC_NUMBER, cache_from_source, source_hash
+from importlib.util import MAGIC_NUMBER, cache_from_source, find_spec, module_from_spec, source_hash
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -41,6 +41,38 @@ def quick_loading(part: str) -> Iterator[None]:
         gc.freeze()  # else it would all be looked at now
         if collecting:
             gc.enable()
+
+
+def defer_libraries() -> None:
+    """As a whole these bring a command line, process supervisors, and an HTTP server and client of their own."""
+    defer_package("uvicorn", Config="uvicorn.config")
+    defer_package("prometheus_client")
+
+
+def defer_package(name: str, **modules: str) -> None:
+    """Let a package's modules be imported without its `__init__`, which runs when one of its own names is asked for.
+
+    For packages whose `__init__` only gathers names. `modules` says where some of them are, which need not run it.
+    """
+    spec = None if name in sys.modules else find_spec(name)
+    if spec is None or (loader := spec.loader) is None:
+        return
+    package = sys.modules[name] = module_from_spec(spec)
+
+    def load(attribute: str) -> object:
+        if attribute in modules:
+            return getattr(import_module(modules[attribute]), attribute)
+        if find_spec(f"{name}.{attribute}") is not None:
+            raise AttributeError(attribute)  # `from package import module` imports it then
+        del vars(package)["__getattr__"]
+        try:
+            loader.exec_module(package)
+        except BaseException:  # no file descriptor is left, say: the next one tries again
+            vars(package)["__getattr__"] = load
+            raise
+        return getattr(package, attribute)
+
+    vars(package)["__getattr__"] = load
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from mirror.commands import Commands, complain
-from mirror.commands.loading import quick_loading
+from mirror.commands.loading import defer_libraries, quick_loading
 from mirror.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable, unread
 
 if TYPE_CHECKING:
@@ -65,6 +65,7 @@ def run(options: argparse.Namespace) -> int:
 
     _share_one_heap()
     began = time.monotonic()
+    defer_libraries()
     with quick_loading("agent"):
         import uvloop
 

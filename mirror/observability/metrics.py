@@ -13,15 +13,10 @@ from __future__ import annotations
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
-from prometheus_client import (
-    CollectorRegistry,
-    Counter,
-    Gauge,
-    Histogram,
-    ProcessCollector,
-    disable_created_metrics,
-    generate_latest,
-)
+import prometheus_client
+from prometheus_client.metrics import Counter, Gauge, Histogram, disable_created_metrics
+from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import CollectorRegistry
 
 from mirror.content.trace import HERD, MISSES, What
 from mirror.observability.gossip_metrics import GossipCollector
@@ -234,7 +229,7 @@ class Metrics:
     def render(self) -> bytes:
         """The exposition in Prometheus' text format."""
         self._count_moving()
-        return generate_latest(self.registry)
+        return prometheus_client.generate_latest(self.registry)  # loaded at the first scrape
 
     def _count_moving(self) -> None:
         for face in self._faces.values():

@@ -17,8 +17,8 @@ from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
-import uvicorn
-from uvicorn.server import ServerState
+from uvicorn.config import Config
+from uvicorn.server import Server, ServerState
 
 from mirror.server.request_limits import LimitedProtocol
 from mirror.server.zero_copy import MISMATCH, ZeroCopy
@@ -67,7 +67,7 @@ class HttpServer:
         if MISMATCH:
             log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)
             protocol = partial(LimitedProtocol, observer)
-        config = uvicorn.Config(
+        config = Config(
             app,
             http=protocol,
             ws="none",
@@ -118,10 +118,10 @@ class HttpServer:
         self._server.stop()
 
 
-class _Server(uvicorn.Server):
+class _Server(Server):
     """Without uvicorn's tick, which looks ten times a second whether it is to stop, and once what date it is."""
 
-    def __init__(self, config: uvicorn.Config) -> None:
+    def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.server_state = _State()
         self._stopped = asyncio.Event()

@@ -14,6 +14,7 @@ import pytest
 from mirror.cli import make_parser
 from mirror.installation.units import unit_texts
 from mirror.settings.settings import ENVIRONMENT_PREFIX, Settings, load
+from mirror.version import installed_version
 
 ROOT: Final = Path(__file__).parent.parent.parent
 DEPLOYED: Final = sorted(
@@ -78,5 +79,6 @@ def test_the_image_has_what_the_project_depends_on() -> None:
 
 def test_the_versions_are_the_projects() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert installed_version() == version
     chart = (ROOT / "k8s" / "chart" / "Chart.yaml").read_text()
     assert re.findall(r"^(?:version|appVersion): (.*)$", chart, re.MULTILINE) == [version, version]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.commands.loading import cached_methods, quick_loading
+from mirror.commands.loading import cached_methods, defer_package, quick_loading
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -79,3 +79,32 @@ def test_an_agent_compiles_no_methods_at_its_second_start(tmp_path: Path) -> Non
     first = files_after_a_start()
     assert first.keys() == {".serve", ".agent"}
     assert files_after_a_start() == first
+
+
+def test_a_deferred_package_is_loaded_for_its_own_names_and_again_if_that_failed(tmp_path, monkeypatch):
+    package = tmp_path / "deferred"
+    package.mkdir()
+    (package / "__init__.py").write_text(f"import os\nSIZE = os.stat({str(tmp_path / 'file')!r}).st_size\n")
+    (package / "part.py").write_text("VALUE = 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    defer_package("deferred")
+    deferred = __import__("deferred", fromlist=["part"])
+    assert deferred.part.VALUE == 1
+    with pytest.raises(FileNotFoundError):
+        _ = deferred.SIZE
+    (tmp_path / "file").write_text("abc")
+    assert deferred.SIZE == 3
+    assert not hasattr(deferred, "OTHER")
+
+
+def test_an_agent_starts_without_what_its_libraries_bring_for_others():
+    code = """
+import sys, mirror.cli
+mirror.commands.loading.defer_libraries()
+import mirror.app
+mirror.app.HttpServer(mirror.app.Starlette(), "127.0.0.1", 0, 1)._server.config.load()
+print(*sys.modules.keys() & {"uvicorn.main", "multiprocessing", "http.server", "importlib.metadata"})
+print(b"skvaller_build_info" in mirror.app.Metrics().render())
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == ["", "True"]
