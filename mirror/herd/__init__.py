@@ -25,7 +25,7 @@ others give much more (`pace`).
 **Moving.** When a leader is lost, refused by the registry, or stuck (it renews its lease, and those who follow it get
 nothing while it comes no further), the most advanced of those that claim leads, and goes on at the offset that it has.
 Credentials never go to another node: a new leader that needs some breaks off, and its runtime comes back to the same
-offset with its own.
+offset with its own. Of two that lead at the same time, one goes on from the other (`second_leader`).
 
 **Bounds.** No request waits longer than `attempt.HOLD_S` for a source; then it goes upstream on its own (an *escape*).
 The coordinator lets a few do so some seconds before, and more and more. A registry that has had enough (429,

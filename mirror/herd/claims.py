@@ -14,6 +14,7 @@ from mirror.herd.leases import FIRST_S, GRACE_S, RENEW_S, Leases
 from mirror.herd.messages import (
     Claim,
     End,
+    Follow,
     Lead,
     Look,
     Release,
@@ -109,8 +110,8 @@ class Claims:
         self._answers = Patience()
         self._silent: dict[str, float] = {}  # who does not answer, and since when
         self._waits: dict[str, set[asyncio.Timeout]] = {}  # for the answers of those that may turn out to be silent
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._releasing: dict[tuple[Scope, str], asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
     async def claim(self, claim: Claim) -> Verdict:
         """What the first coordinator that answers says; when none does, twice, this node goes its own way."""
@@ -143,7 +144,8 @@ class Claims:
     async def look(self, member: str, look: Look) -> bool | None:
         """Whether a member that gives an object to this one is too slow; None when it does not say."""
         try:
-            seen = await self._ask(member, look)
+            # One that still sends is alive, and its answer waits in the same queues as its bytes.
+            seen = await self._ask(member, look, LATE_ANSWER_S if look.rate else ANSWER_S)
         except (UnansweredError, ValueError):
             return None
         return seen.slow if isinstance(seen, Seen) else None
@@ -162,12 +164,16 @@ class Claims:
         task = self._releasing[key] = self.spawn(self.tell(release, names))
         task.add_done_callback(lambda done: self._releasing.get(key) is done and self._releasing.pop(key))
 
-    async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> None:
-        """Tell these, or the coordinator in charge and all that would be next: who goes leaves others that know."""
-        names = names or self._coordinators(word)
-        await asyncio.gather(*(self._ask(name, word) for name in names), return_exceptions=True)
+    async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
+        """Tell these, or the coordinator in charge and all that would be next: who goes leaves others that know.
 
-    def spawn(self, telling: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        Returns whom one of them has as the leader instead of this node, or "".
+        """
+        names = names or self._coordinators(word)
+        verdicts = await asyncio.gather(*(self._ask(name, word) for name in names), return_exceptions=True)
+        return next((verdict.leader for verdict in verdicts if isinstance(verdict, Follow)), "")
+
+    def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run something for as long as it takes, at most until `aclose`."""
         task = asyncio.create_task(telling)
         self._tasks.add(task)
@@ -266,6 +272,8 @@ class Lease:
 
     def __init__(self, claims: Claims, scope: Scope, object_name: str, offset: int) -> None:
         self.progress: Callable[[], int] = lambda: offset
+        self.rival = ""
+        """Who leads as well, by what a coordinator said last."""
         self._claims = claims
         self._scope = scope
         self._object = object_name
@@ -283,5 +291,5 @@ class Lease:
         await asyncio.sleep(FIRST_S)
         self._renewed = True
         while True:
-            await self._claims.tell(Renewal(self._scope, self._object, self.progress()))
+            self.rival = await self._claims.tell(Renewal(self._scope, self._object, self.progress()))
             await asyncio.sleep(RENEW_S)

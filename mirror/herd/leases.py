@@ -155,8 +155,24 @@ class _Lease:
         """Where one gets it that alone cannot reach the leader."""
         if claim.waited_s < DETOUR_S or now - self.further_at > 2 * RENEW_S or self.leader not in claim.lost:
             return None
+        return self._attached(claim, now)
+
+    def late_detour(self, member: str, claim: Claim, now: float) -> Follow | None:
+        """The same for a newcomer when the leader has all of it: its followers are about to have it too."""
+        self.followers.pop(member, None)
+        if self.done_at is None or now - self.done_at > DOUBTED_S or claim.offset or self.lost_by != {member}:
+            return None
+        return self._attached(claim, now)
+
+    def _attached(self, claim: Claim, now: float) -> Follow | None:
         attached = [name for name, at in self.followers.items() if now - at >= ATTACHED_S]
         return next((Follow(name) for name in reversed(attached) if name not in claim.lost + claim.absent), None)
+
+    def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
+        """Whether another member that fetches the same from the registry could have it from this leader instead."""
+        is_well = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
+        is_second = renewal.scope is Scope.CLUSTER and member != self.leader
+        return is_second and is_well and renewal.offset < self.offset + AHEAD_BYTES
 
     @property
     def has_nothing(self) -> bool:
@@ -293,7 +309,10 @@ class Leases:
             case Claim():
                 return self._claim(member, question, self._object(question, now), now)
             case Renewal():
-                self._renew(member, question, self._object(question, now), now)
+                known = self._object(question, now)
+                self._renew(member, question, known, now)
+                if known.lease is not None and known.lease.replaces(member, question, now):
+                    return Follow(known.lease.leader)
             case Release():
                 self._release(member, question, self._object(question, now), now)
         return Noted()
@@ -313,8 +332,9 @@ class Leases:
             known.lease = lease = None
         if lease is not None:
             lease.doubt(member, claim, now)
-        if lease is not None and self._held(lease, now):
-            return _behind(lease, member, claim, known, now)
+            held = self._held(lease, now)
+            if told := _behind(lease, member, claim, known, now) if held else lease.late_detour(member, claim, now):
+                return told
         if now < known.closed_until:
             return Closed(known.closed_until - now, known.registry_closed)
         if now < known.refused_until and not claim.known:

@@ -80,7 +80,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """I still lead, and have come so far."""
+    """I still lead, and have come so far. The answer is `Follow` if another leads as well."""
 
     scope: Scope
     object: str

@@ -37,7 +37,8 @@ from mirror.herd.messages import (
     Small,
     Wait,
 )
-from mirror.oci import SMALL_BYTES_MAX, Descriptor, Kind
+from mirror.herd.second_leader import give_way
+from mirror.oci import SMALL_BYTES_MAX, ByteRange, Descriptor, Kind
 from mirror.peers.ranking import Search
 
 if TYPE_CHECKING:
@@ -160,8 +161,17 @@ class Herd:
             raise
         if content.origin == "peer":
             content.judge = partial(self._judge, content.holder, attempt.object)
+        elif not attempt.offset and (lease := attempt.leases.get(Scope.CLUSTER)):
+            give_way(content, lease, partial(self._from_rival, request))
         hands_over = self._hands_over(request.repository.registry)
         return led(content, list(attempt.leases.values()), attempt.offset, hands_over=hands_over)
+
+    async def _from_rival(self, request: Request, name: str, position: int) -> Content:
+        holder = self._index.member(name)
+        rest = replace(request, range=ByteRange.starting_at(position), gaps=None, missed=set())
+        content = await self._peers.open_from([holder] if holder else [], rest, Search())
+        request.trace.note(What.FOLLOWED, "peer", content.holder)
+        return content
 
     async def _judge(self, holder: str, name: str, rate: float, position: int) -> Rating:
         """What a peer says of itself; one that does not answer is judged by the floor rate."""

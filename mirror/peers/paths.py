@@ -294,13 +294,28 @@ class Paths:
                 await asyncio.wait([self._check(name, path, passed, within_s, self.late_s)])
                 if path.why:
                     break
+            waited_s = await self._second_chance(name, path) if path.why else 0.0
             while path.why:
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(pause_s - waited_s)
+                waited_s = 0.0
                 await asyncio.wait([self._check(name, path, path.size, CHECK_S_MAX)])
                 pause_s = min(2 * pause_s, RECHECK_S_MAX)
         finally:
             path.watch = None
             path.doubted.clear()
+
+    async def _second_chance(self, name: str, path: _Path) -> float:
+        """Check again at once, with more patience, if the first check ran out of time; returns how long that took.
+
+        When a roll-out begins, links are full and nodes are busy. Each moment in which such a path stays closed may
+        cost a copy from the registry.
+        """
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        if not path.slow and began - path.checked_at > LATE_S_MIN / 2:
+            await asyncio.wait([self._check(name, path, path.size, RECHECK_S_MIN)])
+            path.failures = min(path.failures, 1)  # it is too early to call it dead
+        return clock() - began
 
     def _check(
         self, name: str, path: _Path, size: int, within_s: float | None, connect_s: float = CONNECT_S

@@ -19,6 +19,7 @@ import uvloop
 
 from mirror.cluster.roster import Place, Roster
 from mirror.content.gaps import Gaps
+from mirror.herd.messages import Lead
 from mirror.peers.upload_slots import CHAIN_MAX
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
@@ -120,6 +121,20 @@ async def chained(*, old: int) -> None:
         assert SIZE <= sent < 1.9 * SIZE, sent / SIZE
 
 
+async def led_twice() -> None:
+    """A second node is told to lead, as by a coordinator that has not heard of the first. It soon follows instead."""
+    async with roll_out(2, chain_max=CHAIN_MAX) as (here, agents):
+        path, begun = here.put(SIZE), asyncio.Event()
+        here.registry.pause_s = 3 * REGISTRY_PAUSE_S
+        first = asyncio.create_task(ask(agents[1].port, path, begun=begun.set))
+        await begun.wait()
+        with patch("mirror.herd.leases._behind", return_value=Lead()):
+            await here.pull(agents[2], path, alone=True)
+        assert (await first).body == here.registry.objects[path]
+        fetched = sum([await agent.metric("skvaller_upstream_bytes_total") for agent in agents])
+        assert SIZE < fetched < 1.5 * SIZE, fetched / SIZE
+
+
 async def restless() -> None:
     """Clients hang up in the middle, and come again for the rest."""
     rng = random.Random(7)
@@ -217,6 +232,7 @@ CASES = {
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
+    "two nodes lead": led_twice,
     "clients hang up and come again": restless,
     "the node that leads crashes before it gave anything": partial(orphaned, crash_s=0.0),
     "the node that leads crashes and comes back": partial(orphaned, crash_s=0.8, comes_back=True),

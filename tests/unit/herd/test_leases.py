@@ -72,7 +72,8 @@ class Desk:
         return self.leases.answer(member, claim, self.now)
 
     def renew(self, member: str, offset: int = 0) -> None:
-        assert self.leases.answer(member, Renewal(self.scope, OBJECT, offset), self.now) == Noted()
+        told = self.leases.answer(member, Renewal(self.scope, OBJECT, offset), self.now)
+        assert told in [Noted(), *(Follow(name) for name in self.leases.leaders(OBJECT) if name != member)]
 
     def release(
         self, member: str, end: End, retry_s: float = 0.0, small: Small | None = None, *, registry: bool = False

@@ -104,8 +104,21 @@ def test_all_requests_that_wait_for_a_peer_end_when_one_finds_out() -> None:
         await asyncio.sleep(LATE_S_MIN)
         later = [asyncio.create_task(wires.time_to_fail("dead")) for _ in range(5)]
         assert await first > max(await asyncio.gather(*later))
-        assert wires.samples["dead"] == 1
+        assert wires.samples["dead"] == 2, "one check for all, and the second chance that nobody waits for"
         await wires.paths.aclose()
+
+    run(scene())
+
+
+def test_a_peer_that_was_too_busy_for_one_check_is_asked_again_in_a_moment() -> None:
+    async def scene() -> None:
+        wires = Wires("busy")
+        failing = asyncio.create_task(wires.time_to_fail("busy"))
+        await asyncio.sleep(2 * LATE_S_MIN)
+        wires.silent.clear()
+        await failing
+        await asyncio.sleep(10 * ROUND_TRIP_S)
+        assert wires.paths.is_open("busy")
 
     run(scene())
 

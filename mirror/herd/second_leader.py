@@ -1,0 +1,89 @@
+"""A leader that hears of another one gives way to it.
+
+On full links a coordinator's answer may be so late that the next in rank is asked, who has not heard of the leader yet.
+Then two nodes fetch the same from the registry, and the answers to their renewals tell them. Each keeps its connection
+to the registry until it has bytes from the other, so a try that fails loses nothing. It reads nothing meanwhile, so of
+two that try at the same time only the one that has less succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Final
+
+from mirror.content.pieces import moved
+from mirror.errors import SourceError
+from mirror.herd.messages import End
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+    from mirror.content.pieces import Piece
+    from mirror.content.source import Content
+    from mirror.herd.claims import Lease
+
+REST_BYTES_MIN: Final = 8_000_000
+"""Less is not worth a pause."""
+TRY_S: Final = 3.0
+TRIES_MAX: Final = 3
+
+
+def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]) -> None:
+    """Let what comes from the registry go on from the lease's rival, if there is one; `open_at` a member and offset."""
+    if content.positions and len(content.positions) > REST_BYTES_MIN:
+        content.body = _Body(content, content.positions, lease, open_at)
+
+
+class _Body:
+    def __init__(
+        self, content: Content, positions: range, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]
+    ) -> None:
+        self._content = content
+        self._body = content.body
+        self._positions = positions
+        self._lease = lease
+        self._open_at = open_at
+        self._rest: Content | None = None
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes in order, from the registry and then perhaps from a peer."""
+        position, tries = self._positions.start, TRIES_MAX
+        async with aclosing(self._body.pieces()) as pieces:
+            async for piece in pieces:
+                yield piece
+                position += moved(piece)
+                if self._lease.rival and tries and self._positions.stop - position > REST_BYTES_MIN:
+                    tries -= 1
+                    self._rest = await self._try(position)
+                    if self._rest is not None:
+                        break
+        if self._rest is None:
+            return
+        self._content.givers += self._rest.givers
+        self._content.relays += self._rest.relays
+        self._content.lineage = self._rest.lineage
+        self._lease.end(End.LOST)
+        await self._body.aclose()
+        async with aclosing(self._rest.body.pieces()) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def aclose(self) -> None:
+        """Release both sources."""
+        await self._body.aclose()
+        if self._rest is not None:
+            await self._rest.body.aclose()
+
+    async def _try(self, position: int) -> Content | None:
+        try:
+            async with asyncio.timeout(TRY_S):
+                rest = await self._open_at(self._lease.rival, position)
+        except (SourceError, OSError):  # a time-out too
+            return None
+        finally:
+            self._lease.rival = ""  # until a coordinator says it again
+        if rest.positions == range(position, self._positions.stop):
+            return rest
+        await rest.body.aclose()
+        return None
