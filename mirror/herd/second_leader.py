@@ -27,6 +27,8 @@ REST_BYTES_MIN: Final = 8_000_000
 """Less is not worth a pause."""
 TRY_S: Final = 3.0
 TRIES_MAX: Final = 3
+PAUSE_S: Final = 5.0
+"""Between two tries: in the first seconds of a roll-out everybody looks for a place."""
 
 
 def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]) -> None:
@@ -48,16 +50,18 @@ class _Body:
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes in order, from the registry and then perhaps from a peer."""
-        position, tries = self._positions.start, TRIES_MAX
+        clock = asyncio.get_running_loop().time
+        position, tries, next_at = self._positions.start, TRIES_MAX, clock()
         async with aclosing(self._body.pieces()) as pieces:
             async for piece in pieces:
                 yield piece
                 position += moved(piece)
-                if self._lease.rival and tries and self._positions.stop - position > REST_BYTES_MIN:
-                    tries -= 1
+                is_worth_it = tries and self._positions.stop - position > REST_BYTES_MIN
+                if self._lease.rival and is_worth_it and clock() >= next_at:
                     self._rest = await self._try(position)
                     if self._rest is not None:
                         break
+                    tries, next_at = tries - 1, clock() + PAUSE_S
         if self._rest is None:
             return
         self._content.givers += self._rest.givers
@@ -81,8 +85,6 @@ class _Body:
                 rest = await self._open_at(self._lease.rival, position)
         except (SourceError, OSError):  # a time-out too
             return None
-        finally:
-            self._lease.rival = ""  # until a coordinator says it again
         if rest.positions == range(position, self._positions.stop):
             return rest
         await rest.body.aclose()

@@ -2,7 +2,7 @@
 
     GET /-/pieces?w=registry.test/lib/app@sha256:...,1073741824,12,ffe3,12-524288
 
-names up to `OBJECTS_MAX` objects, the one that is needed first in front: the object's size, the first piece that is
+names up to `OBJECTS_MAX` objects, the one that is needed most in front: the object's size, the first piece that is
 lacked, the bits of those that are wanted (`mirror.swarm.pieces.Wanted`), and how many bytes are there of begun ones.
 With `offers=1` it would give pieces itself now.
 It is a GET with all in its path, as the MAC covers that. The answer is that to a GET of a part of one of the blobs; its

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 FIRST_S: Final = 2.0
 """How long the first piece may take to begin; then the one who asked hears that nobody has anything yet."""
+CROWDED_OUT_S: Final = 4.0
+"""An object that has waited so long while pieces of others come comes as a stream, for which waiting earns a slot."""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long nothing may come of an object before its reader looks for another source."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
@@ -115,15 +117,18 @@ class PieceTaker:
         self._contacts(entry.zone).hear(other.target.name for other in able if other.zone == entry.zone)
         start = request.range.first if request.range else 0
         body = self._take_part(request, gaps, entry.target.name, entry.zone, start)
-        each = self._objects[gaps]
+        each, crowded_out = self._objects[gaps], False
         try:
             async with asyncio.timeout(FIRST_S):
                 while not (gaps.pieces.coming or gaps.reached > start or body.failure or each.strange):
                     await gaps.changed()
         except TimeoutError:
-            search.barren.add(each.entry)
-            raise NotYetError("nobody has anything of it yet") from None
-        if body.failure or (each.strange and not gaps.pieces.coming):
+            crowded_out = any(other.pieces.coming for other in self._objects)
+            if not crowded_out:
+                search.barren.add(each.entry)
+            if not crowded_out or search.waited_s < CROWDED_OUT_S:
+                raise NotYetError("nobody has anything of it yet") from None
+        if crowded_out or body.failure or (each.strange and not gaps.pieces.coming):
             self._objects.pop(gaps, None)
             return await self._peers.open_from(holders, replace(request, gaps=None), search)
         size = gaps.pieces.size
@@ -204,14 +209,18 @@ class PieceTaker:
         return answered
 
     def _wanting(self, zone: str) -> list[_Object]:
-        """The objects that are sought in a zone; those that nobody wants any more are forgotten."""
+        """The objects that are sought in a zone; those that nobody wants any more are forgotten.
+
+        Givers prefer the first, so that is the one of which least comes: one that starves would go to the registry.
+        """
         now = asyncio.get_running_loop().time()
         for gaps, each in list(self._objects.items()):
             if gaps.closed or gaps.in_order or gaps.pieces.whole:
                 del self._objects[gaps]
             elif now - each.came_at > SILENCE_S and each.body is not None and not each.body.failure:
                 each.body.fail(f"nothing came for {SILENCE_S:g} s")
-        return [each for each in self._objects.values() if each.zone == zone]
+        sought = [each for each in self._objects.values() if each.zone == zone]
+        return sorted(sought, key=lambda each: (len(each.gaps.pieces.coming), each.came_at))
 
     def _took(self, task: asyncio.Task[None]) -> None:
         self._taking -= 1

@@ -52,7 +52,7 @@ class Giver(Generic[Key]):
         self._pace = pace
 
     def answer(self, wanted: Iterable[tuple[Key, Wanted]], now: float) -> Gift[Key] | Full | Nothing:
-        """What one gets that wants these, the object that it needs first in front. `end` is to be called for a gift."""
+        """What one gets that wants these, the object that it needs most in front. `end` is to be called for a gift."""
         if self.giving >= GIVES:
             return Full()
         best: tuple[int, int] | None = None

@@ -201,7 +201,7 @@ class PieceNode(Node):
                 wanted = self.pieces[digest].wanted()
                 if wanted.bits:
                     found.append((digest, wanted))
-        return found
+        return sorted(found, key=lambda each: len(self.pieces[each[0]].coming))
 
     def pump(self) -> None:
         """Ask whom the rules name, as long as they name somebody."""

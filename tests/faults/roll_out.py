@@ -10,6 +10,7 @@ import json
 import random
 import sys
 import tempfile
+from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,9 @@ import uvloop
 from mirror.cluster.roster import Place, Roster
 from mirror.content.gaps import Gaps
 from mirror.herd.messages import Lead
+from mirror.peers.piece_question import OBJECTS_MAX
 from mirror.peers.upload_slots import CHAIN_MAX
+from mirror.swarm.pieces import Pieces
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
 SIZE = 15_000_000
@@ -135,6 +138,23 @@ async def led_twice() -> None:
         assert SIZE < fetched < 1.5 * SIZE, fetched / SIZE
 
 
+async def many_layers() -> None:
+    """More layers come at a time than a question names. None waits until another is whole."""
+    async with roll_out(takers=1) as (here, (keeper, taker)):
+        paths = [here.put(SIZE * 3 // 5) for _ in range(OBJECTS_MAX + 1)]
+        for path in paths:
+            await here.place(keeper, path)
+            await here.pull(taker, here.registry.put_image(path))
+        with (
+            patch.object(Gaps, "wanted", True),
+            patch.object(Pieces, "add", autospec=True, side_effect=Pieces.add) as add,
+        ):
+            await asyncio.gather(*(here.pull(taker, path, alone=True) for path in paths))
+        first_half = Counter(call.args[0] for call in add.call_args_list[: add.call_count // 2])
+        assert len(first_half) == len(paths)
+        assert min(first_half.values()) >= max(first_half.values()) / 4, first_half.values()
+
+
 async def restless() -> None:
     """Clients hang up in the middle, and come again for the rest."""
     rng = random.Random(7)
@@ -233,6 +253,7 @@ CASES = {
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
     "two nodes lead": led_twice,
+    "many layers at a time": many_layers,
     "clients hang up and come again": restless,
     "the node that leads crashes before it gave anything": partial(orphaned, crash_s=0.0),
     "the node that leads crashes and comes back": partial(orphaned, crash_s=0.8, comes_back=True),

@@ -20,7 +20,7 @@ IT = Scope.CLUSTER, "it"
 @dataclass
 class Lease:
     ended: End | None = None
-    rival = property(lambda _: "ann", lambda *_: None)
+    rival: str = "ann"
 
     def end(self, end):
         self.ended = end
@@ -39,7 +39,8 @@ async def test_the_rest_comes_from_the_other_leader():
 
 
 @pytest.mark.parametrize("wrong", [{"failures": [NotFoundError("gone past it")] * 9}, {"data": DATA[:-1]}])
-async def test_one_that_does_not_give_the_rest_is_tried_a_few_times_and_nothing_is_lost(wrong):
+async def test_one_that_does_not_give_the_rest_is_tried_a_few_times_and_nothing_is_lost(wrong, monkeypatch):
+    monkeypatch.setattr("mirror.herd.second_leader.PAUSE_S", 0)
     rival = Tap(**wrong)
     assert await lead_beside(rival) == (len(DATA), None, ["upstream"])
     assert len(rival.opened) == TRIES_MAX
