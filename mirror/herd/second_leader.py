@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.pieces import moved
-from mirror.errors import SourceError
+from mirror.errors import LeftBehindError, SourceError
 from mirror.herd.messages import End
 
 if TYPE_CHECKING:
@@ -32,7 +32,10 @@ PAUSE_S: Final = 5.0
 
 
 def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]) -> None:
-    """Let what comes from the registry go on from the lease's rival, if there is one; `open_at` a member and offset."""
+    """Let what comes from the registry go on from the lease's rival, if there is one.
+
+    `open_at` opens it at a member and an offset, or raises `LeftBehindError` to have its reader look for a source anew.
+    """
     if content.positions and len(content.positions) > REST_BYTES_MIN:
         content.body = _Body(content, content.positions, lease, open_at)
 
@@ -83,6 +86,8 @@ class _Body:
         try:
             async with asyncio.timeout(TRY_S):
                 rest = await self._open_at(self._lease.rival, position)
+        except LeftBehindError:
+            raise
         except (SourceError, OSError):  # a time-out too
             return None
         if rest.positions == range(position, self._positions.stop):

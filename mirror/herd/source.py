@@ -17,7 +17,15 @@ from mirror.content.gaps import open_rest
 from mirror.content.source import Content, FirstOf, part_in_memory
 from mirror.content.throughput import Rating, below_floor
 from mirror.content.trace import What
-from mirror.errors import FullError, NotFoundError, NotYetError, OverQuotaError, RefusedError, UnavailableError
+from mirror.errors import (
+    FullError,
+    LeftBehindError,
+    NotFoundError,
+    NotYetError,
+    OverQuotaError,
+    RefusedError,
+    UnavailableError,
+)
 from mirror.herd.attempt import OUT_OF_ORDER_S, Attempt
 from mirror.herd.early_claims import Expected
 from mirror.herd.leading import led
@@ -40,6 +48,7 @@ from mirror.herd.messages import (
 from mirror.herd.second_leader import give_way
 from mirror.oci import SMALL_BYTES_MAX, ByteRange, Descriptor, Kind
 from mirror.peers.ranking import Search
+from mirror.peers.upload_slots import goes_in_chains
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -161,12 +170,19 @@ class Herd:
             raise
         if content.origin == "peer":
             content.judge = partial(self._judge, content.holder, attempt.object)
-        elif not attempt.offset and (lease := attempt.leases.get(Scope.CLUSTER)):
+        elif (lease := attempt.leases.get(Scope.CLUSTER)) and (not attempt.offset or self._in_pieces(request)):
             give_way(content, lease, partial(self._from_rival, request))
         hands_over = self._hands_over(request.repository.registry)
         return led(content, list(attempt.leases.values()), attempt.offset, hands_over=hands_over)
 
+    def _in_pieces(self, request: Request) -> bool:
+        return request.gaps is not None and not goes_in_chains(self._claims.roster().size)
+
     async def _from_rival(self, request: Request, name: str, position: int) -> Content:
+        if self._in_pieces(request):  # a stream would share the leader's link with all the pieces that it gives
+            if self._claims.closed_s(name):
+                raise UnavailableError(f"{name} cannot be reached")
+            raise LeftBehindError(f"{name} fetches it as well")
         holder = self._index.member(name)
         rest = replace(request, range=ByteRange.starting_at(position), gaps=None, missed=set())
         content = await self._peers.open_from([holder] if holder else [], rest, Search())

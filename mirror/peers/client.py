@@ -22,7 +22,7 @@ from mirror.peers import connection as peer_connection
 from mirror.peers.connection import UnreachableError, connect, read_place
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import AsyncGenerator, Callable, Mapping
 
     from mirror.content.pieces import Piece
     from mirror.peers.connection import Connection, Place
@@ -54,13 +54,20 @@ class PeerClient:
             self._idle.popleft().close()
 
     async def ask(
-        self, url: str, method: str, path: str, headers: Mapping[str, str], connect_s: float | None = None
+        self,
+        url: str,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        connect_s: float | None = None,
+        *,
+        connected: Callable[[float], None] = lambda _seconds: None,
     ) -> PeerResponse:
         """Send a request to the peer at `url` (`http[s]://<address>:<port>`); its answer, with the first bytes at hand.
 
         Raises `UnavailableError`. An idle connection may have been closed by the peer just now, so a request that
         got no answer on one goes out again on a new one. With `connect_s` it goes out on a new one, which is to take no
-        longer.
+        longer. `connected` is told how long a new one took.
         """
         lines = [f"{method} {path} HTTP/1.1", f"Host: {url.partition('//')[2]}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
@@ -73,7 +80,10 @@ class PeerClient:
             except _StaleError:
                 pass
         tls = self._tls.client_context() if self._tls is not None and place[0] == "https" else None
+        clock = asyncio.get_running_loop().time
+        began = clock()
         connection = await connect(place, tls, peer_connection.CONNECT_S if connect_s is None else connect_s)
+        connected(clock() - began)
         return await self._exchange(connection, method, request)
 
     async def knock(self, url: str, connect_s: float) -> None:

@@ -42,6 +42,10 @@ LATE_S_MAX: Final = 1.0
 CHECK: Final = 2
 """So many times as long the first check may take: a node that is busy for a moment is to pass it. Its kernel is not
 busy, and has no longer than any answer to accept a connection."""
+ROUND_TRIPS: Final = 12
+ROUND_TRIPS_S_MAX: Final = 2.0
+"""A check gets so many times longer as its connection took to open. Behind the queue of a full link a sample needs
+several slow round trips; a peer that hangs, or loses large packets, connects at once."""
 CHECK_S_MAX: Final = 5.0
 """How long a check may take in the background. Longer than `connection.CONNECT_S` and `SILENCE_S` together, so that it
 is known which of the two failed."""
@@ -105,6 +109,7 @@ class _Path:
     checked_at: float = float("-inf")
     check: asyncio.Task[None] | None = None
     watch: asyncio.Task[None] | None = None
+    deadline: asyncio.Timeout | None = None
 
 
 class Paths:
@@ -163,6 +168,15 @@ class Paths:
         """Whether a path stayed closed: the first check may fail because a peer is busy for a moment."""
         path = self._paths.get(name)
         return path is not None and path.failures > 1
+
+    def connected(self, name: str, took_s: float) -> None:
+        """A new connection to a peer took so long."""
+        path = self._paths.get(name)
+        if path is None or path.deadline is None:
+            return
+        deadline, path.deadline = path.deadline, None
+        if not deadline.expired() and (when := deadline.when()) is not None:
+            deadline.reschedule(when + min(ROUND_TRIPS * took_s, ROUND_TRIPS_S_MAX))
 
     def knock(self, names: Iterable[str]) -> None:
         """Find out in the background whether these peers answer at all."""
@@ -329,8 +343,9 @@ class Paths:
             path.checked_at = asyncio.get_running_loop().time()
             try:
                 if within_s is not None:
-                    async with asyncio.timeout(within_s):
+                    async with asyncio.timeout(within_s) as path.deadline:
                         await self._fetch_sample(name, min(size, SAMPLE_BYTES), connect_s)
+                    path.deadline = None
                 if size == RATE_BYTES:
                     await compare(lambda peer: self._fetch_sample(peer, size, connect_s), name, self._another(name))
             except TimeoutError:
@@ -346,7 +361,7 @@ class Paths:
             else:
                 self._open(name, path)
             finally:
-                path.check = None
+                path.check = path.deadline = None
 
         if path.check is None:
             path.check = asyncio.create_task(check())

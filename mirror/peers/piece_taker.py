@@ -50,6 +50,8 @@ CROWDED_OUT_S: Final = 4.0
 """An object that has waited so long while pieces of others come comes as a stream, for which waiting earns a slot."""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long nothing may come of an object before its reader looks for another source."""
+DOUBTED_SILENCE_S: Final = 3.0
+"""The same when the path to its leader stays closed."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
 GATHER_S: Final = 1.0
 """A thread puts bytes into the file when many have come, or when anything has after this time. Several pieces come at a
@@ -68,6 +70,8 @@ class _Object:
     entry: str
     came_at: float
     body: _Body | None = None
+    doubted: str = ""
+    """A leader that did not answer in time."""
     strange: bool = False
     """Whether that member takes no part in it."""
 
@@ -158,6 +162,7 @@ class PieceTaker:
         each = self._objects.setdefault(gaps, _Object(request, gaps, zone, entry, now))
         each.entry, each.zone, each.came_at, each.body, each.strange = entry, zone, now, body, False
         log.info("%s comes in pieces from byte %d on, since many want it", request.digest, start)
+        each.doubted = ""
         gaps.resume()
         self._contacts(zone).hear(able)
         wanted = gaps.pieces.wanted()
@@ -215,10 +220,11 @@ class PieceTaker:
         """
         now = asyncio.get_running_loop().time()
         for gaps, each in list(self._objects.items()):
+            silence_s = DOUBTED_SILENCE_S if self._peers.paths.is_dead(each.doubted) else SILENCE_S
             if gaps.closed or gaps.in_order or gaps.pieces.whole:
                 del self._objects[gaps]
-            elif now - each.came_at > SILENCE_S and each.body is not None and not each.body.failure:
-                each.body.fail(f"nothing came for {SILENCE_S:g} s")
+            elif now - each.came_at > silence_s and each.body is not None and not each.body.failure:
+                each.body.fail(f"nothing came for {silence_s:g} s")
         sought = [each for each in self._objects.values() if each.zone == zone]
         return sorted(sought, key=lambda each: (len(each.gaps.pieces.coming), each.came_at))
 
@@ -264,7 +270,8 @@ class PieceTaker:
             log.debug("a piece from %s broke off: %s", name, error)
             taker.ask_first([name])  # it is gone, which that tells, or only passed on what came no further there
         except UnavailableError as error:
-            self._lose(name, taker, str(error))
+            may_be_busy = isinstance(error.__cause__, TimeoutError) or not self._peers.paths.is_open(name)
+            self._lose(name, taker, str(error), may_be_busy=may_be_busy)
         finally:
             answered.set()
             if answer is not None:
@@ -336,10 +343,11 @@ class PieceTaker:
             gaps.ring()
             self._peers.took(name, int(arrival.have) - arrival.had)
 
-    def _lose(self, name: str, taker: Taker, why: str) -> None:
+    def _lose(self, name: str, taker: Taker, why: str, *, may_be_busy: bool) -> None:
         """A member does not answer. If it led an object, as far as is known here, look who does now.
 
-        This node came to the others through it, or pieces come from it of what nobody has whole.
+        This node came to the others through it, or pieces come from it of what nobody has whole. A leader that
+        `may_be_busy` is given up only when pieces stop coming: its link is the fullest of all.
         """
         log.info("no pieces from %s: %s", name, why)
         taker.lost(name)
@@ -350,7 +358,9 @@ class PieceTaker:
                 and not self._index.holders(each.request.digest)
             )
             each.request.missed.add(name)
-            if each.body is not None and led:
+            if led and may_be_busy:
+                each.doubted = name
+            elif each.body is not None and led:
                 each.body.fail(f"{name} is gone: {why}")
 
     def _taking_part(self, names: Iterable[str], zone: str | None = None) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import quote
@@ -402,7 +403,8 @@ class Peers:
     ) -> PeerResponse:
         if self._mac is not None:
             headers[MAC_HEADER] = self._mac.sign(holder.target, method, path, headers.get("Range", ""))
-        return await self._client.ask(holder.url, method, path, headers, connect_s)
+        connected = partial(self.paths.connected, holder.target.name)
+        return await self._client.ask(holder.url, method, path, headers, connect_s, connected=connected)
 
     def _note(self, holder: Holder, request: Request, error: UnavailableError) -> UnavailableError:
         """Remember a failure; returns it with the holder's name."""

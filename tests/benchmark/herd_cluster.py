@@ -153,7 +153,7 @@ class Wire:
         self._node = node
 
     async def ask(
-        self, url: str, method: str, path: str, headers: dict[str, str], connect_s: float | None = None
+        self, url: str, method: str, path: str, headers: dict[str, str], connect_s: float | None = None, **_: Any
     ) -> Exchange:
         loop, asked = asyncio.get_running_loop(), self._cluster.nodes[url]
         self._cluster.asked += 1

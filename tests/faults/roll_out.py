@@ -20,6 +20,7 @@ import uvloop
 
 from mirror.cluster.roster import Place, Roster
 from mirror.content.gaps import Gaps
+from mirror.herd.early_claims import EXPECTED_S
 from mirror.herd.messages import Lead
 from mirror.peers.piece_question import OBJECTS_MAX
 from mirror.peers.upload_slots import CHAIN_MAX
@@ -124,15 +125,22 @@ async def chained(*, old: int) -> None:
         assert SIZE <= sent < 1.9 * SIZE, sent / SIZE
 
 
-async def led_twice() -> None:
+async def led_twice(*, chain_max: int) -> None:
     """A second node is told to lead, as by a coordinator that has not heard of the first. It soon follows instead."""
-    async with roll_out(2, chain_max=CHAIN_MAX) as (here, agents):
+    async with roll_out(2, chain_max=chain_max) as (here, agents):
         path, begun = here.put(SIZE), asyncio.Event()
+        for agent in agents:
+            await here.pull(agent, here.registry.put_image(path))
+        await asyncio.sleep(2 * EXPECTED_S)  # until what was claimed with the manifest is given back
         here.registry.pause_s = 3 * REGISTRY_PAUSE_S
         first = asyncio.create_task(ask(agents[1].port, path, begun=begun.set))
         await begun.wait()
         with patch("mirror.herd.leases._behind", return_value=Lead()):
-            await here.pull(agents[2], path, alone=True)
+            second = asyncio.create_task(here.pull(agents[2], path, alone=True))
+            async with asyncio.timeout(SOON_S):
+                while len(here.gets(path)) < 2:
+                    await asyncio.sleep(0.01)
+        await second
         assert (await first).body == here.registry.objects[path]
         fetched = sum([await agent.metric("skvaller_upstream_bytes_total") for agent in agents])
         assert SIZE < fetched < 1.5 * SIZE, fetched / SIZE
@@ -252,7 +260,8 @@ CASES = {
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
-    "two nodes lead": led_twice,
+    "two nodes lead": partial(led_twice, chain_max=0),
+    "two nodes of a small zone lead": partial(led_twice, chain_max=CHAIN_MAX),
     "many layers at a time": many_layers,
     "clients hang up and come again": restless,
     "the node that leads crashes before it gave anything": partial(orphaned, crash_s=0.0),

@@ -250,7 +250,9 @@ class Member:
         others = [other for other in self.cluster.members if other is not self and digest in other.store.has]
         return [Holder(other.me(), str(other.number), "", protects=not other.old) for other in others]
 
-    async def send(self, url: str, method: str, path: str, headers: Mapping[str, str], *_: object) -> Answer:
+    async def send(
+        self, url: str, method: str, path: str, headers: Mapping[str, str], *_: object, **__: object
+    ) -> Answer:
         asked = read_path(path.partition("?")[0])
         assert asked is not None
         lowered = {name.lower(): value for name, value in headers.items()}

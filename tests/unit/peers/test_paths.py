@@ -123,6 +123,23 @@ def test_a_peer_that_was_too_busy_for_one_check_is_asked_again_in_a_moment() -> 
     run(scene())
 
 
+@pytest.mark.parametrize(("round_trip_s", "stays_open"), [(0.15, True), (0.001, False)], ids=["full link", "it hangs"])
+def test_a_check_has_as_much_patience_as_round_trips_are_slow(round_trip_s: float, stays_open: bool) -> None:
+    async def fetch_sample(name: str, _size: int, _connect_s: float) -> None:
+        await asyncio.sleep(round_trip_s)
+        paths.connected(name, round_trip_s)
+        await asyncio.sleep(1.0)
+
+    async def scene() -> None:
+        paths.look(["peer"])
+        await asyncio.sleep(0.8)
+        assert paths.is_open("peer") == stays_open
+        await paths.aclose()
+
+    paths = Paths(fetch_sample)
+    run(scene())
+
+
 def test_a_peer_that_is_slow_with_one_answer_is_waited_for() -> None:
     async def scene() -> None:
         wires = Wires()
