@@ -15,6 +15,7 @@
     observability     metrics and log                      stores          this node's own images
     server            a listening port                     upstream        the registries
     content           what a source is; verifying, resuming and measuring bytes
+    swarm             the rules by which nodes give each other pieces
     oci, errors       the specification's words; what can go wrong
 
 **The life of a pull.**

@@ -14,7 +14,7 @@ for a taker, and no taker for one giver. The first piece that a node lacks is al
 **When.** Pieces are for large objects that many want at the same time (`mirror.peers.piece_giver.STREAMS_MAX`), in
 zones with more nodes than a chain may have (`mirror.peers.upload_slots.CHAIN_MAX`). All else goes from node to node as
 a stream, which costs less CPU, and so does all between a node that knows pieces and one that does not: an older one, or
-one where they are switched off.
+one where the setting `pieces` is off, as it is by default.
 
 Who may ask the registry is decided as ever (`mirror.herd`): whoever leads reads the object in order, and gives like
 everybody else. All of this package is pure: time and chance are arguments.

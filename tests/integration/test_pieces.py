@@ -138,7 +138,7 @@ async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab
     wrong = eager(tmp_path)
     change(wrong / "mirror" / FILE, RIGHT, WRONG)
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
-    agents = [Agent(nodes[0], seeds, [registry]), Agent(nodes[1], seeds, [registry], code=wrong)]
+    agents = [Agent(nodes[0], seeds, [registry], ("--pieces", "yes")), Agent(nodes[1], seeds, [registry], code=wrong)]
     await asyncio.gather(*(agent.start() for agent in agents))
     for agent in agents:
         await agent.configure_containerd()
