@@ -18,6 +18,7 @@ PACKAGES = {
     "ctr": "containerd",
     "docker-registry": "docker-registry",
     "ip": "iproute2",
+    "nft": "nftables",
     "nsenter": "util-linux",
     "podman": "podman",
     "prometheus": "prometheus",
@@ -27,6 +28,7 @@ PACKAGES = {
     "skopeo": "skopeo",
     "systemctl": "systemd",
     "systemd-analyze": "systemd",
+    "tc": "iproute2",
     "umount": "mount",
     "unshare": "util-linux",
 }
@@ -35,7 +37,7 @@ PACKAGES = {
 
 def require(*programs: str, root: bool = False) -> None:
     """Skip the test, or fail it on CI, unless the programs are there (and we are root, when asked for)."""
-    missing = sorted({PACKAGES[program] for program in programs if shutil.which(program) is None})
+    missing = sorted({PACKAGES.get(program, program) for program in programs if shutil.which(program) is None})
     reasons = [f"apt-get install {' '.join(missing)}"] if missing else []
     if root and os.geteuid() != 0:
         reasons.append("run the tests as root")
