@@ -32,7 +32,7 @@ from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_wa
 from mirror.errors import NotFoundError, SourceError, UnavailableError
 from mirror.herd import Unshared
 from mirror.oci import Kind
-from mirror.transfers.early import RUNTIMES, EarlyFetches
+from mirror.transfers.early import EARLY_BYTES_MAX, RUNTIMES, EarlyFetches
 from mirror.transfers.single_flight import Shared
 
 if TYPE_CHECKING:
@@ -58,8 +58,8 @@ log = logging.getLogger(__name__)
 class Pull:
     """A `Source` made of others: the store, then `peers`, the `herd` and `upstream`. All is by digest.
 
-    `verify_all`: hash also what the runtime verifies when it commits. `expect` is told what a client will ask for next.
-    Small objects of that are fetched early (`mirror.transfers.early`), unless this node `holds` them, or the client may
+    `verify_all`: hash also what the runtime verifies when it commits. `expect` is told which small objects a client
+    will ask for. They are fetched early (`mirror.transfers.early`), unless this node `holds` them, or the client may
     not have them: `check` raises what it would hear. `relayed` asks members through whom a registry's object came who
     gave it, and whether all of them said.
     """
@@ -156,7 +156,7 @@ class Pull:
 
     def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
         """A manifest was given to a client, which may want what it lists."""
-        self._expected_by_herd(request, sizes)
+        self._expected_by_herd(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
         if request.user_agent.startswith(RUNTIMES):
             self._early.expect(request.repository, sizes, partial(self._fetch_early, request))
 

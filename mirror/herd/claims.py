@@ -113,13 +113,18 @@ class Claims:
         self._tasks: set[asyncio.Task[object]] = set()
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
-    async def claim(self, claim: Claim) -> Verdict:
-        """What the first coordinator that answers says; when none does, twice, this node goes its own way."""
+    async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
+        """What the first coordinator that answers says; when none does, twice, this node goes its own way.
+
+        A `patient` claim gives the first in rank `LATE_ANSWER_S`: a second copy of a large object costs more than that.
+        """
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Else the claim would come first, be granted as a lease that is held, and that be released.
             await asyncio.wait([releasing])
         clock = asyncio.get_running_loop().time
         began = clock() - claim.waited_s
+        if patient and (verdict := await self._ask_patiently(claim)):
+            return verdict
         for answer_s in (ANSWER_S, LATE_ANSWER_S):
             ranked = self._coordinators(claim)
             # Whoever leads by the word of one that is silent has told the next in rank since then.
@@ -167,11 +172,13 @@ class Claims:
     async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
         """Tell these, or the coordinator in charge and all that would be next: who goes leaves others that know.
 
-        Returns whom one of them has as the leader instead of this node, or "".
+        Returns whom the first of them that answers has as the leader instead of this node, or "". If the others
+        counted as well, two leaders could each give way to the other.
         """
         names = names or self._coordinators(word)
         verdicts = await asyncio.gather(*(self._ask(name, word) for name in names), return_exceptions=True)
-        return next((verdict.leader for verdict in verdicts if isinstance(verdict, Follow)), "")
+        first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
+        return first.leader if isinstance(first, Follow) else ""
 
     def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run something for as long as it takes, at most until `aclose`."""
@@ -193,6 +200,24 @@ class Claims:
         if name != self.roster().me.name:
             self._answers.note(clock() - began)
         return read_verdict(answer)
+
+    async def _ask_patiently(self, claim: Claim) -> Verdict | None:
+        """What the first coordinator says, also if it was late for other questions a moment ago."""
+        ranked = self._coordinators(claim)
+        name = ranked[0]
+        if self.closed_s(name) or (left_s := LATE_ANSWER_S - self._silent_s(name)) <= 0:
+            return None
+        late = asyncio.get_running_loop().call_later(self._late_s, self._look_ahead, name, ranked)
+        try:
+            async with self._until_unreachable(name):
+                return await self._ask(name, claim, left_s)
+        except UnavailableError:
+            return None
+        except (UnansweredError, ValueError):
+            self._note_silent(name, (), left_s)
+            return None
+        finally:
+            late.cancel()
 
     async def _ask_first(self, name: str, question: Question) -> Verdict:
         """Ask a member that may be silent; when it is, all who wait for it here go to the next at the same time.
@@ -220,11 +245,11 @@ class Claims:
             if not waits and self._waits.get(name) is waits:
                 del self._waits[name]
 
-    def _note_silent(self, name: str, waits: Iterable[asyncio.Timeout]) -> None:
+    def _note_silent(self, name: str, waits: Iterable[asyncio.Timeout], silent_s: float = ANSWER_S) -> None:
         now = asyncio.get_running_loop().time()
         if name not in self._silent:
-            self._silent[name] = now - ANSWER_S
             self.spawn(self._listen_for(name))
+        self._silent[name] = min(self._silent.get(name, now), now - silent_s)
         for wait in waits:
             wait.reschedule(now)
 
@@ -244,12 +269,11 @@ class Claims:
     async def _listen_for(self, name: str) -> None:
         """Ask one that is silent until it answers: no claim waits for that."""
         for _ in range(SILENT_TRIES_MAX):
-            await asyncio.sleep(SILENT_S)
             try:
                 await self._ask(name, Release(Scope.CLUSTER, "", End.LOST), LATE_ANSWER_S)
                 break
             except (UnansweredError, ValueError):
-                continue
+                await asyncio.sleep(SILENT_S - LATE_ANSWER_S)
         del self._silent[name]
 
     @property

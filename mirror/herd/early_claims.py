@@ -2,7 +2,8 @@
 
 A claim's answer is there, or on its way, when the client comes, so the lease adds nothing to the objects that it asks
 for first. A lease for which no client comes within `EXPECTED_S` is given back: others follow whoever has it, and would
-wait for a leader that has not begun.
+wait for a leader that has not begun. Only small objects are claimed so: a large one may have to wait for its turn, and
+all nodes would run to the first that got the manifest.
 
 With coordinators 10 ms away, the first pull of 12 small layers takes 400 ms instead of 444
 (`python -m tests.benchmark.first_pull --away-ms 10 --without claims`). On one switch it makes no difference.
@@ -43,14 +44,14 @@ class Expected:
                 self._verdicts[key] = asyncio.get_running_loop().create_future()
                 self._claims.spawn(self._keep(claim, self._verdicts[key]))
 
-    async def claim(self, claim: Claim) -> Verdict:
+    async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
         """As `Claims.claim`; what was expected is not asked again."""
         key = claim.scope, claim.object
         if expected := self._verdicts.get(key):
             verdict = await asyncio.shield(expected)
             if self._verdicts.pop(key, None) is not None and not isinstance(verdict, Wait):
                 return verdict
-        return await self._claims.claim(claim)
+        return await self._claims.claim(claim, patient=patient)
 
     async def _keep(self, claim: Claim, told: asyncio.Future[Verdict]) -> None:
         verdict: Verdict = Wait(0)

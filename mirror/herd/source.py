@@ -17,6 +17,7 @@ from mirror.content.gaps import open_rest
 from mirror.content.source import Content, FirstOf, part_in_memory
 from mirror.content.throughput import Rating, below_floor
 from mirror.content.trace import What
+from mirror.content.verification import VERIFY_FIRST_BYTES_MAX
 from mirror.errors import (
     FullError,
     LeftBehindError,
@@ -204,6 +205,7 @@ class Herd:
         After `HOLD_S` it comes from upstream, and nobody rations that: who was refused here would be sent to the
         registry by its runtime, and cost the same.
         """
+        is_large = request.size is not None and request.size > VERIFY_FIRST_BYTES_MAX
         while attempt.left_s():
             attempt.look_again(self._claims.closed_s)
             roster = self._claims.roster()
@@ -220,7 +222,7 @@ class Herd:
             scope = Scope.CLUSTER if beyond else Scope.ZONE
             try:
                 async with asyncio.timeout(attempt.left_s()):
-                    verdict = await self._expected.claim(self._claim(scope, attempt))
+                    verdict = await self._expected.claim(self._claim(scope, attempt), patient=is_large)
             except TimeoutError:
                 break
             attempt.absent.clear()

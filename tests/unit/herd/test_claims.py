@@ -329,3 +329,32 @@ def test_a_coordinator_that_cannot_be_reached_as_a_peer_is_asked_last() -> None:
 def names(number: int) -> Iterator[str]:
     """Names of objects, others for each number."""
     return (f"registry.test sha256:{number}-{other}" for other in itertools.count())
+
+
+def test_a_patient_claim_waits_for_a_busy_coordinator_and_not_for_ever():
+    async def scene(town):
+        clock, claims = asyncio.get_running_loop().time, town.claims("dan")
+        town.busy_s, began = 2 * ANSWER_S, clock()
+        assert await claims.claim(CLAIM, patient=True) == Lead()
+        assert [name for _, name, question in town.heard if isinstance(question, Claim)] == town.ranks[:1]
+        assert clock() - began == pytest.approx(town.busy_s, abs=0.01)
+        town.busy_s, town.gone = 0.0, {town.ranks[0]}
+        await asyncio.sleep(SILENT_S)
+        for wait_s in (LATE_ANSWER_S, 0):
+            began = clock()
+            assert await claims.claim(CLAIM, patient=True) == Lead()
+            assert clock() - began == pytest.approx(wait_s, abs=0.01)
+        await claims.aclose()
+
+    play(scene)
+
+
+def test_of_two_leaders_that_different_coordinators_made_only_one_gives_way():
+    async def scene(town):
+        leaders = {name: town.claims(name) for name in ("cyd", "dan")}
+        for claims, coordinator in zip(leaders.values(), town.ranks, strict=False):
+            for offset in (1, 2):
+                await claims.tell(Renewal(Scope.CLUSTER, OBJECT, offset), [coordinator])
+        assert [await claims.tell(Renewal(Scope.CLUSTER, OBJECT, 3)) for claims in leaders.values()] == ["", "cyd"]
+
+    play(scene)
