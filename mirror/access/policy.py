@@ -82,6 +82,8 @@ class RegistryPolicy:
         A digest says nothing of tags: a pattern with a tag includes the digests of its repositories, and excludes
         none.
         """
+        if self.include == ("*",) and not self.exclude:
+            return self.mirror
         tag = None if reference is None or isinstance(reference, Digest) else reference
         included = any(_covers(pattern, name, tag, whole=False) for pattern in self.include)
         return self.mirror and included and not any(_covers(each, name, tag, whole=True) for each in self.exclude)

@@ -72,8 +72,7 @@ class Provenance:
     def at_hand(self, request: Request) -> Content | None:
         """As the store does, where it is known already whose an object is."""
         protection = self._kept_to(request)
-        known = self._origins.get(request.digest, frozenset())
-        if protection and not self._may(protection, request.repository, known):
+        if protection and not self._may(protection, request.repository, self._origins.get(request.digest, frozenset())):
             return None
         return self._store.at_hand(request)
 
@@ -102,7 +101,8 @@ class Provenance:
 
     def _kept_to(self, request: Request) -> Protection:
         """What this node protects, and the member that asks."""
-        return self._policy().protection | Protection.parse(request.protection)
+        own = self._policy().protection
+        return own | Protection.parse(request.protection) if request.protection else own
 
     def _may(self, protection: Protection, repository: Repository, origins: frozenset[Repository]) -> bool:
         origins = self._meant(protection, origins)

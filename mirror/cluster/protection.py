@@ -64,6 +64,8 @@ class Protection:
 
     def covers(self, registry: str) -> bool:
         """Whether the registry is protected."""
+        if not self.lists:
+            return False
         return any(dict(rules).get(find_rule(registry, [name for name, _ in rules]), False) for rules in self.lists)
 
     def may_cover(self, host: str) -> bool:

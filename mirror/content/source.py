@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mirror.oci import ByteRange, Descriptor, Kind, Reference, Repository
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to make
 class Request:
     """What a client wants: an object of a repository by tag or digest, whole or in part.
 

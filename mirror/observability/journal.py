@@ -123,7 +123,7 @@ class Journal:
         _write(logging.INFO, entry)
 
     def _note(self, request: Request, entry: Entry) -> None:
-        key = (request.repository.registry, f"{request.repository.name}/{request.kind.value}/{request.reference}")
+        key = (request.repository.registry, f"{request.repository.name}/{entry.kind}/{entry.reference}")
         self._last[key] = entry
         self._last.move_to_end(key)
         if len(self._last) > ENTRIES_MAX:
@@ -156,28 +156,29 @@ class FaceJournal:
 def _entry(answer: ResponseRecord, face: str, number: int) -> Entry:
     request, content = answer.request, answer.content
     assert request is not None
-    return Entry(
-        at=time.time() - (time.monotonic() - answer.began_at),
-        method=answer.method,
-        status=answer.status,
-        seconds=answer.first_byte_s,
-        source=answer.source,
-        holder=content.holder if content else "",
-        message=answer.message[:MESSAGE_CHARACTERS_MAX],
-        number=number,
-        id=request.trace.id,
-        face=face,
-        reader=answer.reader,
-        repository=str(request.repository),
-        kind=request.kind.value,
-        reference=str(request.reference),
-        digest=str(content.descriptor.digest) if content else "",
-        size=content.descriptor.size if content else None,
-        bytes=answer.progress(),
-        duration_s=answer.duration_s or time.monotonic() - answer.began_at,
-        complete=answer.complete,
-        steps=tuple(map(str, request.trace.steps)),
-        source_s=answer.source_s,
+    since_s = time.monotonic() - answer.began_at
+    return Entry(  # by position: with so many names the call takes twice as long
+        time.time() - since_s,
+        answer.method,
+        answer.status,
+        answer.first_byte_s,
+        answer.source,
+        content.holder if content else "",
+        answer.message[:MESSAGE_CHARACTERS_MAX],
+        number,
+        request.trace.id,
+        face,
+        answer.reader,
+        str(request.repository),
+        request.kind.value,
+        str(request.reference),
+        str(content.descriptor.digest) if content else "",
+        content.descriptor.size if content else None,
+        answer.progress(),
+        answer.duration_s or since_s,
+        answer.complete,
+        tuple(map(str, request.trace.steps)),
+        answer.source_s,
     )
 
 
@@ -199,7 +200,7 @@ def _line(entry: Entry) -> str:
         line = f"{what}: answered {entry.status}{whom} after {entry.seconds:.3f} s{why}"
     else:
         size = f"{entry.bytes:,} bytes" if entry.complete else f"broke off after {entry.bytes:,} bytes"
-        source = " ".join(filter(None, (entry.source.replace("_", " "), entry.holder)))
+        source = f"{entry.source.replace('_', ' ')} {entry.holder}".rstrip()
         line = f"{what}: {size}{whom} from {source} in {entry.duration_s:.3f} s, first byte {entry.seconds:.3f} s"
     steps = f" ({', '.join(entry.steps)})" if entry.steps else ""
     return f"{line}{steps} [{entry.id}]"

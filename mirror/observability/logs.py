@@ -53,19 +53,14 @@ class AnswerRecord(logging.LogRecord):
     """The line of an answer, made of its `fields` alone: where in the code it is written is not looked up."""
 
     def __init__(self, name: str, level: int, fields: object) -> None:
-        now = time.time()
-        self.__dict__.update(
-            _EMPTY_RECORD,
-            name=name,
-            levelno=level,
-            levelname=logging.getLevelName(level),
-            args=(fields,),
-            fields=fields,
-        )
-        self.created, self.msecs = now, now % 1 * 1000
+        self.__dict__ = _EMPTY_RECORD.copy()
+        self.name, self.levelno, self.levelname = name, level, logging.getLevelName(level)
+        self.args, self.fields = (fields,), fields
+        self.created = now = time.time()
+        self.msecs = now % 1 * 1000
 
 
-_EMPTY_RECORD: Final = logging.LogRecord("", 0, "", 0, "%s", (), None).__dict__
+_EMPTY_RECORD: Final = {**vars(logging.LogRecord("", 0, "", 0, "%s", (), None)), "fields": None}
 
 
 class LateHandler(logging.StreamHandler[TextIO]):
@@ -77,6 +72,15 @@ class LateHandler(logging.StreamHandler[TextIO]):
     def __init__(self, stream: TextIO) -> None:
         super().__init__(stream)
         self._records: list[logging.LogRecord] = []
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """The line of an answer joins those that wait; no filter is for it."""
+        if type(record) is AnswerRecord and self.lock is not None:
+            with self.lock:
+                if 0 < len(self._records) < LATE_MAX - 1:
+                    self._records.append(record)
+                    return True
+        return bool(super().handle(record))
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a line now or soon."""
@@ -115,6 +119,8 @@ class HumanFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The record as a line, and its traceback."""
+        if type(record) is AnswerRecord and self._fmt is _HUMAN and (text := str(record.fields)).isprintable():
+            return without_credentials(f"{self.formatTime(record)} {record.levelname} {record.name}: {text}")
         return without_credentials(super().format(record))
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 (logging calls it so)

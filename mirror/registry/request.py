@@ -41,6 +41,8 @@ _PROTECTION: Final = PROTECTION_HEADER.lower()
 _KINDS: Final = {kind.value: kind for kind in Kind}
 NAMES_MAX: Final = 1024
 """Repositories whose names were found valid, and queries that were read: each pull repeats them for each object."""
+OBJECTS_MAX: Final = 128
+"""The same for paths and digests: in a roll-out all nodes ask for the same ones."""
 
 
 class AskedObject(NamedTuple):
@@ -51,6 +53,7 @@ class AskedObject(NamedTuple):
     reference: str
 
 
+@lru_cache(OBJECTS_MAX)
 def read_path(path: str) -> AskedObject | None:
     """What `/v2/<name>/blobs/<digest>` and `/v2/<name>/manifests/<reference>` ask for; None for any other path."""
     before, _, reference = path.rpartition("/")
@@ -88,14 +91,14 @@ def read_request(
     registry = _named_registry(query)
     try:
         repository = _read_repository(asked.name, itself or registry)
-        reference = Digest.parse(asked.reference) if asked.kind is Kind.BLOB else parse_reference(asked.reference)
+        reference = (_digest if asked.kind is Kind.BLOB else _reference)(asked.reference)
     except InvalidReferenceError as error:
         raise _refusal(error) from error
     return Request(
         repository=repository,
         kind=asked.kind,
         reference=reference,
-        range=_read_range(headers, reference),
+        range=_read_range(headers, reference) if "range" in headers else None,
         accept=headers.get("accept", ""),
         authorization=headers.get("authorization"),
         all_or_nothing=registry is None,
@@ -135,6 +138,8 @@ def _read_repository(name: str, registry: str | None) -> Repository:
 
 
 _repository = lru_cache(NAMES_MAX)(Repository.parse)
+_digest = lru_cache(OBJECTS_MAX)(Digest.parse)
+_reference = lru_cache(OBJECTS_MAX)(parse_reference)
 
 
 @lru_cache(NAMES_MAX)

@@ -66,6 +66,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._only_probes = False
         self._answered_at_once = False
         """Whether nothing came after a request that was answered while it was read."""
+        self._is_reading_head = False
         self._unsent = 0
         self._taken_at = 0.0
         self._looking: asyncio.TimerHandle | None = None
@@ -75,7 +76,7 @@ class LimitedProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         self._quiet_since = self.loop.time()
         self._set_deadline()
-        self._looking = self.loop.call_later(STALL_S / 4, self._look)
+        self._look_later()
         most = min(CONNECTIONS_MAX, descriptor_limit() // CONNECTIONS_SHARE)
         if len(self.connections) > most - most // PROBES_SHARE:
             others = [each for each in self.connections if isinstance(each, LimitedProtocol) and each is not self]
@@ -117,8 +118,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._unparsed += len(data)
         super().data_received(data)
         # A request that came whole, as nearly all do, needs no deadline.
-        is_arriving = not self.is_answering or self.cycle.more_body
-        if self._deadline is None and is_arriving and not self._answered_at_once:
+        if not self._answered_at_once and self._deadline is None and (not self.is_answering or self.cycle.more_body):
             self._set_deadline()
         # A head is measured when it is complete. This one goes on and on.
         if self._unparsed > HEAD_BYTES_MAX and not self.transport.is_closing():
@@ -147,7 +147,10 @@ class LimitedProtocol(HttpToolsProtocol):
         if len(self.pipeline) >= PIPELINED_MAX:
             self._refuse(HTTPStatus.BAD_REQUEST, "pipeline")
         self._unparsed = self._body_bytes = 0
-        if not self._answer_at_once():
+        self._is_reading_head = True
+        answered = self._answer_at_once()
+        self._is_reading_head = False
+        if not answered:
             super().on_headers_complete()
 
     def _answer_at_once(self) -> bool:
@@ -165,11 +168,14 @@ class LimitedProtocol(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         """The request came in time."""
         self._clear_deadline()
-        super().on_message_complete()
+        if not self._answered_at_once:
+            super().on_message_complete()
 
     def on_response_complete(self) -> None:
         """From now on the connection is idle, unless more was asked."""
         self._quiet_since = self.loop.time()
+        if self._is_reading_head:  # nothing was paused or queued, and `_look` ends it when it stays idle
+            return
         super().on_response_complete()
 
     def send_400_response(self, msg: str) -> None:
@@ -219,7 +225,12 @@ class LimitedProtocol(HttpToolsProtocol):
         elif now - self._taken_at >= STALL_S:
             self.transport.abort()
             return
-        self._looking = self.loop.call_later(STALL_S / 4, self._look)
+        if self._answered_at_once and now - self._quiet_since >= self.timeout_keep_alive:
+            self.transport.close()  # a timer for each answer would cost a tenth of what the answer does
+        self._look_later()
+
+    def _look_later(self) -> None:
+        self._looking = self.loop.call_later(min(STALL_S, self.timeout_keep_alive) / 4, self._look)
 
     def _late(self) -> None:
         self._count("slow")

@@ -153,17 +153,6 @@ class ZeroCopyProtocol(LimitedProtocol):
             self._duplicate.close()
         super().connection_lost(exc)
 
-    def on_message_begin(self) -> None:
-        """Offer the extensions; under TLS the bytes must pass through the process to be encrypted."""
-        super().on_message_begin()
-        if self.scheme == "http":
-            told: dict[object, object] = {
-                "moved": self._moved,
-                "keeps_up": self._keeps_up,
-                "source_s": self._waited_for_source,
-            }
-            self.scope["extensions"] = {ZERO_COPY_SEND: {}, SPLICE: told}
-
     def _moved(self) -> int:
         return 0 if self._mover is None else self._mover.sent
 
@@ -200,10 +189,7 @@ class ZeroCopyProtocol(LimitedProtocol):
         cycle = _ReadyCycle()
         self.cycle = cycle  # type: ignore[assignment]
         headers = (*self.server_state.default_headers, *answer.headers)
-        head = b"HTTP/1.1 %b\r\n%b\r\n" % (
-            _STATUS_LINES[answer.status],
-            b"".join([b"%b: %b\r\n" % each for each in headers]),
-        )
+        head = b"HTTP/1.1 %b\r\n%b\r\n\r\n" % (_STATUS_LINES[answer.status], b"\r\n".join(map(b": ".join, headers)))
         if answer.data is None:
             self._send_ready_file(cycle, answer, head)
         else:
@@ -276,6 +262,13 @@ class ZeroCopyProtocol(LimitedProtocol):
         self.on_response_complete()
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGIApp) -> None:  # type: ignore[override]
+        if self.scheme == "http":  # under TLS the bytes must pass through the process to be encrypted
+            told: dict[object, object] = {
+                "moved": self._moved,
+                "keeps_up": self._keeps_up,
+                "source_s": self._waited_for_source,
+            }
+            cycle.scope["extensions"] = {ZERO_COPY_SEND: {}, SPLICE: told}
         cycle.transport = _Output(cycle.transport)  # type: ignore[assignment]
         super()._start_asgi_task(cycle, partial(self._run, app, cycle))
 
@@ -301,6 +294,9 @@ class ZeroCopyProtocol(LimitedProtocol):
                 output.flush()
 
         await app(scope, receive, send_any)
+        if cycle.response_started and not (cycle.response_complete or cycle.disconnected):
+            cycle.disconnected = True  # it stopped short on purpose, which uvicorn would log as an error
+            output.close()
 
     async def _send_file(self, cycle: RequestResponseCycle, message: Message, send: Send) -> None:
         file = message["file"]

@@ -220,3 +220,15 @@ async def test_a_client_that_leaves_ends_its_answer(tmp_path: Path) -> None:
         await asyncio.sleep(0.05)
         assert len(list(Path("/proc/self/fd").iterdir())) == before
         assert not writer.is_closing()
+
+
+async def test_a_connection_stays_while_it_is_used_and_is_closed_when_it_is_idle(tmp_path, monkeypatch):
+    monkeypatch.setattr("mirror.server.http_server.KEEP_ALIVE_S", 1)
+    face = Face(tmp_path)
+    async with face.client() as (reader, writer):
+        for _ in range(8):
+            writer.write(asked(MANIFEST_PATH))
+            assert (await answered(reader))[1] == MANIFEST
+            await asyncio.sleep(0.2)
+        assert await asyncio.wait_for(reader.read(), 5) == b""
+    assert not face.store.opened
