@@ -282,10 +282,18 @@ class Agent:
     joining: Joining
     refusals: Refusals
     descriptors: Descriptors = field(default_factory=Descriptors)
+    _policies: dict[int, tuple[Policy, Policy]] = field(default_factory=dict)
+    """This node's rules and those in force, as of gossip's last change: a request asks for them several times."""
 
     def policy(self) -> Policy:
         """The operator's rules, as they are now; what other members protect and the kill switch of all count too."""
-        return policy_in_force(self.live, self.cluster)
+        known = self._policies.get(self.node.group_changes)
+        if known is not None and known[0] is self.live.policy:
+            return known[1]
+        in_force = policy_in_force(self.live, self.cluster)
+        self._policies.clear()
+        self._policies[self.node.group_changes] = self.live.policy, in_force
+        return in_force
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,7 +378,9 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     content_upstream = LastResort(upstream, peers)
     spool = Spool(settings.spool_dir, settings.spool_bytes_max)
     await asyncio.to_thread(spool.check)
-    transfers = await stack.enter_async_context(Transfers(spool, store, agent.quarantine.blame, pieces=settings.pieces))
+    transfers = await stack.enter_async_context(
+        Transfers(spool, store, agent.quarantine.blame, pieces=lambda: settings.pieces and not _chains(agent))
+    )
     metrics.watch_store(lambda: settings.store != "containerd" or store.answering_since is not None)
     metrics.show_mirroring(lambda: agent.policy().mirroring)
     metrics.count_transfers(lambda: len(transfers))

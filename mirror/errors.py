@@ -115,6 +115,10 @@ class LeftBehindError(UnavailableError):
     """Others went on without this reader, for whom they waited too long; who gives the bytes did nothing wrong."""
 
 
+class PieceEndedError(UnavailableError):
+    """A piece was passed on while it came, and comes no further. That is routine: its taker asks another node."""
+
+
 class CorruptError(UnavailableError):
     """The source gave bytes that do not have the digest they were asked by."""
 

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from mirror.peers.piece_question import WantedObject
     from mirror.swarm.taking import Contacts, Pace
 
-STORED_MAX: Final = 256
-"""Of so many objects of the store it is known which of their pieces were given most."""
+OBJECTS_MAX: Final = 256
+"""Of so many objects it is known which of their pieces were given most."""
 
 STREAMS_MAX: Final = 4
 """When more members than these want a blob, they take pieces of it. For fewer, streams cost less CPU."""
@@ -51,7 +51,7 @@ class Supply:
         self._in_flight = pieces
         self._opens = opens
         self._holds = holds
-        self._stored: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
+        self._given: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
 
     def takes_part(self, registry: str, digest: Digest) -> bool:
         """Whether there are pieces of it, now or in a moment."""
@@ -59,17 +59,18 @@ class Supply:
 
     def of(self, registry: str, digest: Digest, size: int) -> Pieces | None:
         """Its pieces, if there are any."""
-        if not self._holds(digest):
-            pieces = self._in_flight(registry, digest)
-            return pieces if pieces is not None and pieces.size == size else None
         key = digest, size
-        stored = self._stored.get(key)
-        if stored is None:
-            stored = self._stored[key] = Pieces.complete(size)
-            if len(self._stored) > STORED_MAX:
-                self._stored.popitem(last=False)
-        self._stored.move_to_end(key)
-        return stored
+        if self._holds(digest):
+            pieces = Pieces.complete(size, self._given.get(key))
+        elif (coming := self._in_flight(registry, digest)) is not None and coming.size == size:
+            pieces = coming
+        else:
+            return None
+        self._given[key] = pieces
+        self._given.move_to_end(key)
+        if len(self._given) > OBJECTS_MAX:
+            self._given.popitem(last=False)
+        return pieces
 
 
 class PieceGiver:
@@ -129,12 +130,9 @@ class PieceGiver:
         if reader and self._near(reader) and offers_pieces(scope["query_string"]):
             self._contacts.offer(reader, {each.digest: each.wanted.had for each in wanted}, now)
         answer = self._giver.answer([(each, each.wanted) for each in wanted], now)
-        if isinstance(answer, Full):
-            await _refuse(send, 503, names)
-            return
         if not isinstance(answer, Gift):
             knows = any(self._supply.takes_part(each.repository.registry, each.digest) for each in wanted)
-            await _refuse(send, 404 if knows else 410, names)
+            await _refuse(send, (503 if isinstance(answer, Full) else 404) if knows else 410, names)
             return
 
         arrived = False

@@ -4,7 +4,7 @@
 
 names up to `OBJECTS_MAX` objects, the one that is needed most in front: the object's size, the first piece that is
 lacked, the bits of those that are wanted (`mirror.swarm.pieces.Wanted`), and how many bytes are there of begun ones.
-With `offers=1` it would give pieces itself now.
+A `!` after these makes the first piece urgent. With `offers=1` the member would give pieces itself now.
 It is a GET with all in its path, as the MAC covers that. The answer is that to a GET of a part of one of the blobs; its
 `Skvaller-Piece` is the number of the object in the question. Or it is empty:
 
@@ -37,7 +37,8 @@ BEGUN_MAX: Final = 16
 OBJECT_BYTES_MAX: Final = 2**43
 
 _WANTED = re.compile(
-    r"([^@,]{1,512})@([a-z0-9]+:[0-9a-f]+),(\d{1,13}),(\d{1,7}),([0-9a-f]{1,64})((?:,\d{1,7}-\d{1,8}){0,16})", re.ASCII
+    r"([^@,]{1,512})@([a-z0-9]+:[0-9a-f]+),(\d{1,13}),(\d{1,7}),([0-9a-f]{1,64})((?:,\d{1,7}-\d{1,8}){0,16})(!?)",
+    re.ASCII,
 )
 
 
@@ -53,7 +54,7 @@ class WantedObject:
 
 def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
     """The path of the request; whether the one who asks would give pieces now."""
-    wanted = "&".join("w=" + quote(_write(each), safe="/@:,-") for each in objects)
+    wanted = "&".join("w=" + quote(_write(each), safe="/@:,-!") for each in objects)
     return f"{PATH}?{wanted}{OFFERS if offers else ''}"
 
 
@@ -72,7 +73,8 @@ def read_question(query: bytes) -> list[WantedObject]:
 
 def _write(each: WantedObject) -> str:
     begun = "".join(f",{piece}-{have}" for piece, have in list(each.wanted.begun.items())[:BEGUN_MAX])
-    return f"{each.repository}@{each.digest},{each.size},{each.wanted.first},{each.wanted.bits:x}{begun}"
+    urgent = "!" if each.wanted.urgent else ""
+    return f"{each.repository}@{each.digest},{each.size},{each.wanted.first},{each.wanted.bits:x}{begun}{urgent}"
 
 
 def _read(text: str) -> WantedObject:
@@ -90,7 +92,8 @@ def _read(text: str) -> WantedObject:
             raise ValueError("it has more of a piece than there is")
         begun[int(piece)] = int(have)
     registry, _, name = match[1].partition("/")
+    wanted = Wanted(first, bits, begun, bool(match[7]))
     try:
-        return WantedObject(Repository.parse(registry, name), Digest.parse(match[2]), size, Wanted(first, bits, begun))
+        return WantedObject(Repository.parse(registry, name), Digest.parse(match[2]), size, wanted)
     except InvalidReferenceError as error:
         raise ValueError(str(error)) from error

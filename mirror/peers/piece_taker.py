@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -20,7 +20,7 @@ from mirror.content.pieces import GapsPiece, SocketPiece, moved, read_piece
 from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable
 from mirror.content.source import Content
 from mirror.content.threads import NoThreadError
-from mirror.errors import FullError, NotFoundError, NotYetError, UnavailableError
+from mirror.errors import FullError, LeftBehindError, NotFoundError, NotYetError, UnavailableError
 from mirror.oci import OCTET_STREAM, Descriptor
 from mirror.peers.connection import BODY_SILENCE_S
 from mirror.peers.headers import ALTERNATIVES_HEADER, ALTERNATIVES_MAX, GIVERS_HEADER, LINEAGE_MAX, read_names
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
 
 FIRST_S: Final = 2.0
 """How long the first piece may take to begin; then the one who asked hears that nobody has anything yet."""
-CROWDED_OUT_S: Final = 4.0
-"""An object that has waited so long while pieces of others come comes as a stream, for which waiting earns a slot."""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long nothing may come of an object before its reader looks for another source."""
 DOUBTED_SILENCE_S: Final = 3.0
 """The same when the path to its leader stays closed."""
+OVERDUE_S_MIN: Final = 0.5
+"""No piece is given up sooner: a lost packet or a busy process can hold it up that long."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
 GATHER_S: Final = 1.0
 """A thread puts bytes into the file when many have come, or when anything has after this time. Several pieces come at a
@@ -72,8 +72,8 @@ class _Object:
     body: _Body | None = None
     doubted: str = ""
     """A leader that did not answer in time."""
-    strange: bool = False
-    """Whether that member takes no part in it."""
+    queued: bool = False
+    """Whether the entry was full: then pieces are on their way to others."""
 
 
 class PieceTaker:
@@ -107,32 +107,31 @@ class PieceTaker:
         """As `Peers.open_from`; in pieces when whoever asks takes them, and one of the holders gives some."""
         gaps = request.gaps
         able = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
-        if gaps is None or not able:
+        if gaps is None:
             return await self._peers.open_from(holders, request, search)
-        entry = self._rng.choice(able)
-        if not gaps.wanted:
+        if gaps.wanted and able:
+            entry = self._rng.choice(able)
+        else:
             try:
                 return self._until_wanted(await self._peers.open_from(holders, request, search), request, gaps)
             except FullError as error:
-                if not error.in_pieces:
+                if search.in_pieces is None:
                     raise
-                gaps.wanted = True
+                entry, gaps.wanted = search.in_pieces, True
                 self._taker(entry.zone).ask_first(self._taking_part(error.alternatives, entry.zone))
         self._contacts(entry.zone).hear(other.target.name for other in able if other.zone == entry.zone)
         start = request.range.first if request.range else 0
         body = self._take_part(request, gaps, entry.target.name, entry.zone, start)
-        each, crowded_out = self._objects[gaps], False
+        each = self._objects[gaps]
         try:
             async with asyncio.timeout(FIRST_S):
-                while not (gaps.pieces.coming or gaps.reached > start or body.failure or each.strange):
+                while not (gaps.pieces.coming or gaps.pieces.here >> start // gaps.pieces.piece_bytes or body.failure):
                     await gaps.changed()
         except TimeoutError:
-            crowded_out = any(other.pieces.coming for other in self._objects)
-            if not crowded_out:
+            if not (each.queued or any(other.pieces.coming for other in self._objects)):
                 search.barren.add(each.entry)
-            if not crowded_out or search.waited_s < CROWDED_OUT_S:
                 raise NotYetError("nobody has anything of it yet") from None
-        if crowded_out or body.failure or (each.strange and not gaps.pieces.coming):
+        if body.failure:
             self._objects.pop(gaps, None)
             return await self._peers.open_from(holders, replace(request, gaps=None), search)
         size = gaps.pieces.size
@@ -150,7 +149,7 @@ class PieceTaker:
 
     def _until_wanted(self, content: Content, request: Request, gaps: Gaps) -> Content:
         """A stream that ends when others want the object as well; the rest of it comes in pieces."""
-        if content.positions and isinstance(content.body, PeerBody):
+        if content.positions and isinstance(content.body, PeerBody) and self._taking_part([content.holder]):
             go_on = partial(self._take_part, request, gaps, content.holder, content.zone)
             content.body = _StreamBody(content.body, gaps, content.positions, go_on)
         return content
@@ -158,15 +157,16 @@ class PieceTaker:
     def _take_part(self, request: Request, gaps: Gaps, entry: str, zone: str, start: int) -> _Body:
         """Ask for pieces, beginning with a member, for the rest of an object from `start` on."""
         body, now = _Body(gaps, start), asyncio.get_running_loop().time()
-        able = self._taking_part([entry], zone)  # whoever gave it as a stream may know no pieces
+        if not self._objects:
+            self._pace.forget()
         each = self._objects.setdefault(gaps, _Object(request, gaps, zone, entry, now))
-        each.entry, each.zone, each.came_at, each.body, each.strange = entry, zone, now, body, False
+        each.entry, each.zone, each.came_at, each.body, each.queued = entry, zone, now, body, False
         log.info("%s comes in pieces from byte %d on, since many want it", request.digest, start)
         each.doubted = ""
         gaps.resume()
-        self._contacts(zone).hear(able)
-        wanted = gaps.pieces.wanted()
-        if able and wanted.bits:
+        self._contacts(zone).hear([entry])
+        wanted = self._pace.wanted(gaps.pieces, now)
+        if wanted.bits:
             self._start(entry, self._takers[zone], [(each, wanted)])
         self._seek(zone)
         return body
@@ -194,7 +194,7 @@ class PieceTaker:
         clock = asyncio.get_running_loop().time
         while wanting := self._wanting(zone):
             stirred = self._stirred
-            objects = [(each, each.gaps.pieces.wanted()) for each in wanting]
+            objects = [(each, self._pace.wanted(each.gaps.pieces, clock())) for each in wanting]
             objects = [(each, wanted) for each, wanted in objects if wanted.bits][:OBJECTS_MAX]
             whom: str | float = clock() + 1.0
             if objects and self._taking < TAKES:
@@ -253,7 +253,7 @@ class PieceTaker:
             if answer.status != 206:
                 coming = sum(len(each.gaps.pieces.coming) for each in self._objects.values())
                 taker.refused(clock(), coming, self._pace.seconds(objects[0][0].gaps.pieces.piece_bytes))
-                self._note_strange(name, objects, strange=answer.status == 410)
+                self._note_refusal(name, objects, answer.status)
                 return
             each, positions = _read_gift(answer, objects)
             if each.gaps.in_order or not each.gaps.pieces.lacks(positions.start // each.gaps.pieces.piece_bytes):
@@ -278,12 +278,13 @@ class PieceTaker:
                 await answer.aclose()
 
     @staticmethod
-    def _note_strange(name: str, objects: Sequence[tuple[_Object, Wanted]], *, strange: bool) -> None:
-        """The member through whom this node came to an object may turn out to take no part in it."""
+    def _note_refusal(name: str, objects: Sequence[tuple[_Object, Wanted]], status: int) -> None:
+        """The member through whom this node came to an object may be full, or turn out to take no part in it."""
         for each, _ in objects:
-            if each.entry == name and strange:
-                each.strange = True
-                each.gaps.ring()
+            if each.entry == name:
+                each.queued |= status == 503
+                if status == 410 and each.body is not None and not each.gaps.pieces.coming:
+                    each.body.fail(f"{name} has no pieces of it", LeftBehindError)
 
     async def _ask(self, name: str, objects: Sequence[tuple[_Object, Wanted]]) -> PeerResponse:
         holder = self._index.member(name)
@@ -321,12 +322,10 @@ class PieceTaker:
         gaps.tasks.add(task)
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._pace.overdue_at(arrival, clock())) as due:
-                    position = positions.start
-                    async for length in put_into(gaps, position, answer):
+                async with self._until_overdue(arrival):
+                    async for length in put_into(gaps, positions.start, answer):
                         arrival.have += length
                         each.came_at = clock()
-                        due.reschedule(max(clock(), self._pace.overdue_at(arrival, clock())))
                         gaps.ring()
             # What is overdue takes at least so long. What breaks off does not tell: all would seem late after it.
             self._pace.note(arrival.size - arrival.had, clock() - arrival.began_at)
@@ -342,6 +341,26 @@ class PieceTaker:
             gaps.pieces.end(piece)
             gaps.ring()
             self._peers.took(name, int(arrival.have) - arrival.had)
+
+    @asynccontextmanager
+    async def _until_overdue(self, arrival: Arrival) -> AsyncGenerator[None, None]:
+        """Raises `TimeoutError` when a piece is overdue, by what is usual at that time."""
+        loop = asyncio.get_running_loop()
+
+        def look() -> None:
+            nonlocal timer
+            now = loop.time()
+            if (due_at := self._pace.overdue_at(arrival, now)) > now:
+                timer = loop.call_at(due_at, look)
+            else:
+                deadline.reschedule(now)
+
+        async with asyncio.timeout(None) as deadline:
+            timer = loop.call_later(OVERDUE_S_MIN, look)
+            try:
+                yield
+            finally:
+                timer.cancel()
 
     def _lose(self, name: str, taker: Taker, why: str, *, may_be_busy: bool) -> None:
         """A member does not answer. If it led an object, as far as is known here, look who does now.
@@ -414,11 +433,13 @@ class _Body:
 
     def __init__(self, gaps: Gaps, start: int) -> None:
         self.failure = ""
+        self._error = UnavailableError
         self._gaps = gaps
         self._piece = GapsPiece(gaps, gaps.pieces.size - start)
 
-    def fail(self, why: str) -> None:
+    def fail(self, why: str, error: type[UnavailableError] = UnavailableError) -> None:
         """Look for another way."""
+        self._error = error
         self.failure = self._piece.failure = why
         self._gaps.ring()
 
@@ -426,7 +447,7 @@ class _Body:
         """All of it as one piece."""
         yield self._piece
         if self._piece.sent < self._piece.length:
-            raise UnavailableError(self._piece.failure or "it was given up")
+            raise self._error(self._piece.failure or "it was given up")
 
     async def aclose(self) -> None:
         """Pieces may go on coming; see `Gaps.stop`."""

@@ -42,7 +42,7 @@ class Search:
     waited for `waited_s` before while others had something to give.
 
     Those that broke off or did not answer are `lost`, those that have nothing for this node `absent`, and those that
-    have nothing yet `barren`.
+    have nothing yet `barren`. The search ends at one that wants the object to be taken `in_pieces`.
     """
 
     zone: str | None = None
@@ -50,6 +50,7 @@ class Search:
     lost: set[str] = field(default_factory=set)
     absent: set[str] = field(default_factory=set)
     barren: set[str] = field(default_factory=set)
+    in_pieces: Holder | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -252,6 +252,7 @@ class Peers:
                     request.trace.note(What.FULL, "peer", holder.target.name)
                     soon = error
                     if error.in_pieces:
+                        search.in_pieces = holder
                         raise
                     named = [other for other in candidates if other.target.name in error.alternatives]
                     new = [name for name in error.alternatives if name not in heard_of | request.left_out]

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from mirror.content.cached_files import read_cached
 from mirror.content.pieces import FilePiece, SocketPiece, read_piece
 from mirror.content.source import MemoryBody
-from mirror.errors import UnavailableError
+from mirror.errors import PieceEndedError, UnavailableError
 from mirror.peers.headers import GIVERS_HEADER, HOLDER_HEADER, LINEAGE_HEADER, SOURCE_HEADER, write_names
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 
@@ -82,10 +82,10 @@ class ContentResponse(Response):
                     waits_since = time.monotonic()
             await sender.end()
             complete = True
+        except (ClientGoneError, PieceEndedError):
+            pass
         except UnavailableError as error:
             log.warning("%s broke off after %d bytes: %s", self._content.descriptor.digest, sender.sent, error)
-        except ClientGoneError:
-            pass
         finally:
             sender.close()
             await self._content.body.aclose()

@@ -152,11 +152,10 @@ class Settings:
     )
     pieces: bool = option(
         read_flag,
-        "Whether nodes give each other pieces of a layer of 128 MB or more when more than four want it at the same "
-        "time, in a zone of more than 32 nodes. Else this node gets each layer from one node at a time. "
-        "Pieces suit images that are one large layer, such as models, on fast links. On slow ones they can cost "
-        "more time, CPU and copies from the registry.",
-        default=False,
+        "Whether nodes give each other pieces of a layer of 16 MB or more when more than four want it at the same "
+        "time, in a zone of more than 32 nodes. The layer has to fit into half of the free spool. Without pieces this "
+        "node gets each layer from one node at a time, and a roll-out in such a zone takes longer.",
+        default=True,
     )
     upload_rate: int = option(
         read_size,

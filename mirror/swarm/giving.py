@@ -60,8 +60,11 @@ class Giver(Generic[Key]):
         for key, lacked in wanted:
             if pieces := self._pieces(key):
                 choice = pieces.choose(lacked, self._can_pass_on(pieces, lacked, now))
-                if choice and (best is None or choice[0] < best[0]):
+                is_urgent = choice is not None and lacked.urgent and choice[1] == lacked.first
+                if choice and (best is None or choice[0] < best[0] or is_urgent):
                     best, found = choice, (key, pieces, lacked)
+                if is_urgent:
+                    break
         if best is None or found is None:
             return Nothing()
         (times, piece), (key, pieces, lacked) = best, found
@@ -85,7 +88,8 @@ class Giver(Generic[Key]):
         return sum(
             1 << piece
             for piece, arrival in pieces.coming.items()
-            if arrival.have > wanted.begun.get(piece, 0) and self._on_track(arrival, now)
+            if arrival.have > wanted.begun.get(piece, 0)
+            and (self._on_track(arrival, now) or (wanted.urgent and piece == wanted.first))
         )
 
     def _on_track(self, arrival: Arrival, now: float) -> bool:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 PIECES: Final = 256
 """A large object has so many pieces, or half as many, or something between: fewer spread later, and more cost more."""
-PIECE_BYTES_MIN: Final = 4 * 1024 * 1024
+PIECE_BYTES_MIN: Final = 2 * 1024 * 1024
 """A question and its answer cost as much CPU as half a megabyte of bytes."""
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
 WINDOW_PIECES: Final = 64
@@ -30,12 +30,13 @@ def piece_bytes(size: int) -> int:
 class Wanted:
     """The pieces that a node lacks, that are not on their way, and that it has room for: bit `n` is `first + n`.
 
-    `begun` has the bytes of those that broke off.
+    `begun` has the bytes of those that broke off. The first one is `urgent` if the runtime has waited long for it.
     """
 
     first: int
     bits: int
     begun: Mapping[int, int] = field(default_factory=dict)
+    urgent: bool = False
 
     @property
     def had(self) -> int:
@@ -68,12 +69,15 @@ class Pieces:
         self._all = (1 << self.count) - 1
         self._begun: dict[int, int] = {}
         self._past = 0
+        self._stalled = -1, 0.0
         self._given = [self._all]  # by how often
 
     @classmethod
-    def complete(cls, size: int) -> Pieces:
-        """An object that is all here."""
+    def complete(cls, size: int, before: Pieces | None = None) -> Pieces:
+        """An object that is all here. What was given of it `before`, while it came, still counts."""
         pieces = cls(size)
+        if before is not None:
+            pieces._given = before._given  # noqa: SLF001 (of this class)
         pieces.here, pieces.first = pieces._all, pieces.count
         return pieces
 
@@ -86,13 +90,20 @@ class Pieces:
         """How many bytes a piece has."""
         return min(self.piece_bytes, self.size - piece * self.piece_bytes)
 
-    def wanted(self, window: int = WINDOW_PIECES) -> Wanted:
+    def stalled_s(self, now: float) -> float:
+        """For how long the same piece has been the first that is lacked, as far as this was asked."""
+        if self._stalled[0] != self.first:
+            self._stalled = self.first, now
+        return now - self._stalled[1]
+
+    def wanted(self, window: int = WINDOW_PIECES, *, urgent: bool = False) -> Wanted:
         """What to ask for, of the next `window` pieces."""
         lacked = (self._all & ~self.here) >> self.first & ((1 << window) - 1)
         for piece in self.coming:
             if piece >= self.first:
                 lacked &= ~(1 << piece - self.first)
-        return Wanted(self.first, lacked, {piece: self._begun[piece] for piece in self._begun if piece >= self.first})
+        begun = {piece: self._begun[piece] for piece in self._begun if piece >= self.first}
+        return Wanted(self.first, lacked, begun, urgent and bool(lacked & 1))
 
     def lacks(self, piece: int) -> bool:
         """Whether a piece is neither here nor on its way."""
@@ -131,9 +142,11 @@ class Pieces:
     def choose(self, wanted: Wanted, can_pass_on: int) -> tuple[int, int] | None:
         """Which piece to give to one that wants these, and how often it was given: the least often, the first of them.
 
-        `can_pass_on` are pieces that are still coming and may be given as well.
+        An urgent one comes before all others. `can_pass_on` are pieces that are still coming and may be given as well.
         """
         can = (self.here | can_pass_on) & ~self._past & (wanted.bits << wanted.first) & self._all
+        if wanted.urgent and can >> wanted.first & 1:
+            can = 1 << wanted.first
         for times, given in enumerate(self._given if can else ()):
             if least := can & given:
                 return times, (least & -least).bit_length() - 1

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Hashable, Iterable, Mapping, Sequence
 
-    from mirror.swarm.pieces import Arrival, Wanted
+    from mirror.swarm.pieces import Arrival, Pieces, Wanted
 
 TAKES: Final = 6
 """How many pieces are on their way to a node at a time. More make a roll-out a little faster, and cost more."""
@@ -28,6 +28,10 @@ are slow."""
 OVERDUE: Final = 3.0
 """A piece that takes so many times as long as usual goes on elsewhere, from the byte where it is."""
 UNKNOWN_S: Final = 1.0
+URGENT_S: Final = 3.0
+URGENT_S_MAX: Final = 10.0
+"""The piece that a runtime waits for is urgent once it would be overdue, within these bounds. A giver may have counted
+it as given though it never arrived, and would offer it last."""
 PACE_WEIGHT: Final = 1 / 8
 
 
@@ -102,9 +106,24 @@ class Pace:
         return size * self._seconds / self._bytes if self._bytes else None
 
     def overdue_at(self, arrival: Arrival, now: float) -> float:
-        """When a piece is to go on elsewhere, or when to look again as nothing is known yet."""
-        usual_s = self.seconds(arrival.size - arrival.had)
-        return now + UNKNOWN_S if usual_s is None else arrival.began_at + OVERDUE * usual_s
+        """When to look at a piece again. If that is not after `now`, it is to go on elsewhere.
+
+        One that is nearly there stays: all who take it from here would have to look for it anew.
+        """
+        usual_s = self.seconds(arrival.size)
+        if usual_s is None:
+            return now + UNKNOWN_S
+        is_nearly_there = arrival.have - arrival.had >= OVERDUE * (arrival.size - arrival.have)
+        return arrival.began_at + (OVERDUE + is_nearly_there) * usual_s
+
+    def wanted(self, pieces: Pieces, now: float) -> Wanted:
+        """What to ask for of an object now."""
+        patience_s = min(max(OVERDUE * (self.seconds(pieces.piece_bytes) or 0.0), URGENT_S), URGENT_S_MAX)
+        return pieces.wanted(urgent=pieces.stalled_s(now) > patience_s)
+
+    def forget(self) -> None:
+        """The next roll-out may be much slower."""
+        self._bytes = self._seconds = 0.0
 
 
 class Taker:

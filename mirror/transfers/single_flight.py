@@ -36,7 +36,7 @@ PENDING_S: Final = 2.0
 """How long a peer waits for the first bytes of a transfer before it is told that they are still to come; less than
 `mirror.peers.connection.SILENCE_S`."""
 
-PIECES_FROM_BYTES: Final = 128 * 1000 * 1000
+PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
 """Smaller objects come in order: in so few pieces they would come later."""
 
 Key = tuple[str, "Kind", Digest]
@@ -45,7 +45,7 @@ Key = tuple[str, "Kind", Digest]
 class Transfers:
     """The transfers of a node. `corrupt` is told of a digest, and of who gave and relayed bytes that do not have it.
 
-    With `pieces` large objects may come in pieces, in any order.
+    `pieces` tells whether large objects may come in pieces now, in any order.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Transfers:
         store: Store,
         corrupt: Callable[[Digest, list[str], list[str]], None],
         *,
-        pieces: bool = False,
+        pieces: Callable[[], bool] = lambda: False,
     ) -> None:
         self._pieces = pieces
         self._spool = spool
@@ -100,8 +100,9 @@ class Transfers:
         return None
 
     def opens(self, registry: str, digest: Digest) -> bool:
-        """Whether a source is being opened for an object."""
-        return (registry, Kind.BLOB, digest) in self._openings
+        """Whether a source is being opened for an object that may come in pieces."""
+        opening = self._openings.get((registry, Kind.BLOB, digest))
+        return opening is not None and opening.gaps is not None
 
     def lineage(self, digest: Digest) -> set[str]:
         """The members through whom an object comes that is in flight here."""
@@ -292,7 +293,7 @@ class Transfers:
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
         """Where to put an object that may come in pieces; None when it is to come in order."""
         size = request.size
-        if not self._pieces or size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size):
+        if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
             return None
         file = await self._store.ingest(request, size) or self._spool.take(request.digest, size, verify=False)
         if isinstance(file, SpoolFile) and file.room < size:

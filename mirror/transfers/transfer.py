@@ -27,7 +27,7 @@ from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, re
 from mirror.content.source import Content, MemoryBody
 from mirror.content.threads import NoThreadError, in_thread_or_here
 from mirror.content.verification import hashed_on_its_way
-from mirror.errors import LeftBehindError, NoSourceLeftError, UnavailableError
+from mirror.errors import LeftBehindError, NoSourceLeftError, PieceEndedError, UnavailableError
 from mirror.transfers.spool import SpoolFile
 from mirror.transfers.spool_window import Window
 
@@ -151,8 +151,7 @@ class Transfer:
         try:
             if verified and hashed_on_its_way(request, self.size):
                 await self._reach_end_in_time()
-            async with asyncio.timeout(FIRST_BYTES_S):
-                await self.reach(positions.start)
+            await self._reach_start_in_time(positions.start)
         except BaseException as error:
             await body.aclose()
             if isinstance(error, TimeoutError | UnavailableError):
@@ -181,6 +180,15 @@ class Transfer:
         return replace(
             self.content, positions=positions, body=_PieceBody(self, gaps, positions), source="in_flight", givers=givers
         )
+
+    async def _reach_start_in_time(self, position: int) -> None:
+        """Wait for a reader's first byte. Raises `TimeoutError`, unless it is only that other pieces come before it."""
+        try:
+            async with asyncio.timeout(FIRST_BYTES_S):
+                await self.reach(position)
+        except TimeoutError:
+            if self.gaps is None or self.gaps.in_order:
+                raise
 
     async def _reach_end_in_time(self) -> None:
         """Wait until all is here and found right, or for `VERIFIED_S`.
@@ -493,6 +501,8 @@ class TransferBody(_ReaderBody):
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes as the file grows; raises `UnavailableError` where it ends, `LeftBehindError` in a hole."""
         transfer = self._transfer
+        if transfer.readable <= self.position:
+            yield b""  # lets the head go out, for which a runtime has less patience
         while self.position < self._stop:
             if self._gathers and self.position > self._start:
                 await self._gather()
@@ -541,6 +551,6 @@ class _PieceBody(_ReaderBody):
                 if part.sent < length:
                     raise UnavailableError(f"the spool cannot be read: {part.failure}")
             elif gaps.closed or piece not in gaps.pieces.coming:
-                raise UnavailableError("the piece comes no further")
+                raise PieceEndedError("the piece comes no further")
             else:
                 await gaps.changed()

@@ -2,7 +2,7 @@
 
     python -m tests.benchmark.herd [--nodes N] [--containerds N] [--mbit N] [--layers MB,MB,...] [--spool MB]
         [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--released]
-        [--pieces] [--json FILE] [--plot FILE]
+        [--no-pieces] [--json FILE] [--plot FILE]
 
 Real agents, each in a network namespace with a link of `--mbit` in each direction; some nodes have a real containerd,
 which pulls by CRI through a spool of `--spool` MB, the others a client that behaves like one
@@ -72,7 +72,7 @@ class Options:
     public: bool = False
     control: bool = False
     released: bool = False
-    pieces: bool = False
+    no_pieces: bool = False
 
 
 async def main(options: Options, out: Path | None, plot: Path | None) -> None:
@@ -132,8 +132,8 @@ async def start(
     agents = []
     for number, node in enumerate(nodes):
         extra: list[str | Path] = ["--zone", f"zone-{number % options.zones}", "--spool-bytes-max", f"{options.spool}M"]
-        if options.pieces:
-            extra += ["--pieces", "yes"]
+        if options.no_pieces:
+            extra += ["--pieces", "no"]
         if node not in runtimes:
             layout = node.directory / "layout"
             extra += ["--store", "oci-layout", "--layout-dir", layout, "--layout-bytes-max", "4G"]
@@ -360,7 +360,7 @@ def parse() -> tuple[Options, Path | None, Path | None]:
     for name in ("nodes", "containerds", "mbit", "spool", "zones", "kill_leaders"):
         parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=getattr(defaults, name))
     parser.add_argument("--layers", type=lambda text: tuple(map(int, text.split(","))), default=defaults.layers)
-    for name in ("warm", "kill_coordinator", "public", "control", "released", "pieces"):
+    for name in ("warm", "kill_coordinator", "public", "control", "released", "no_pieces"):
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--plot", type=Path, help="draw how many nodes have the image when, as SVG")

@@ -198,7 +198,7 @@ class PieceNode(Node):
         found = []
         for digest, sought in self.sought_in.items():
             if sought == zone and not self.pieces[digest].whole:
-                wanted = self.pieces[digest].wanted()
+                wanted = self.usual.wanted(self.pieces[digest], asyncio.get_running_loop().time())
                 if wanted.bits:
                     found.append((digest, wanted))
         return sorted(found, key=lambda each: len(self.pieces[each[0]].coming))

@@ -107,6 +107,25 @@ async def together(*, held: bool, spread_s: float = 0.0, old: int = 0) -> None:
         assert len(here.gets(path)) <= 1, here.gets(path)
 
 
+async def led_by_older() -> None:
+    """A node that knows no pieces leads. Those that get its stream give pieces of it to the others."""
+    wanted, noting = in_pieces()
+    async with roll_out(7, old=1) as (here, agents):
+        path = here.put(SIZE)
+        image = here.registry.put_image(path)
+        for agent in agents:
+            await here.pull(agent, image)
+        here.registry.pause_s = REGISTRY_PAUSE_S
+        older, begun = agents.pop(1), asyncio.Event()
+        leading = asyncio.create_task(ask(older.port, path, begun=begun.set))
+        await begun.wait()
+        with noting:
+            await asyncio.gather(*(here.pull(agent, path, alone=True) for agent in agents))
+        assert (await leading).body == here.registry.objects[path]
+        assert any(gaps.givers for gaps in wanted), "no node took pieces"
+        assert len(here.gets(path)) == 1, here.gets(path)
+
+
 async def chained(*, old: int) -> None:
     """One node reads a layer alone, until others want it too: its holder does not send it twice."""
     async with roll_out(3, old, CHAIN_MAX) as (here, agents):
@@ -258,6 +277,7 @@ CASES = {
     "nobody has it, one after the other": partial(together, held=False, spread_s=SPREAD_S),
     "one node has it, and two know no pieces": partial(together, held=True, old=2),
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
+    "the node that leads knows no pieces": led_by_older,
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
     "two nodes lead": partial(led_twice, chain_max=0),

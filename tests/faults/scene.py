@@ -264,7 +264,6 @@ async def start_agent(
             "registries_dir": str(directory / "certs.d"),
             "registries": f"{NAME}=http://{HOST}:{registry.port}",
             "grace_s": "1",
-            "pieces": "yes",
             "seeds": f"{HOST}:{seed.router}" if seed else "",
         }
         | flags,

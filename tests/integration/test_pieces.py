@@ -135,10 +135,10 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
 async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(2)
-    wrong = eager(tmp_path)
+    right, wrong = eager(tmp_path / "right"), eager(tmp_path / "wrong")
     change(wrong / "mirror" / FILE, RIGHT, WRONG)
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
-    agents = [Agent(nodes[0], seeds, [registry], ("--pieces", "yes")), Agent(nodes[1], seeds, [registry], code=wrong)]
+    agents = [Agent(nodes[0], seeds, [registry], code=right), Agent(nodes[1], seeds, [registry], code=wrong)]
     await asyncio.gather(*(agent.start() for agent in agents))
     for agent in agents:
         await agent.configure_containerd()

@@ -66,8 +66,6 @@ def eager(work: Path, piece_bytes: int | None = None) -> Path:
     """Today's code, whose agents always take pieces; of smaller layers as well if `piece_bytes` is given."""
     for package in ("gossip", "mirror"):
         shutil.copytree(ROOT / package, work / package, ignore=shutil.ignore_patterns("__pycache__"))
-    settings = work / "mirror/settings/settings.py"
-    settings.write_text(re.sub(r"(?s)( pieces: bool = .*?default=)False", r"\1True", settings.read_text(), count=1))
     set_constant(work / "mirror/peers/piece_giver.py", "STREAMS_MAX", 0)
     set_constant(work / "mirror/peers/upload_slots.py", "CHAIN_MAX", 0)
     if piece_bytes is not None:

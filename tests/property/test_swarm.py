@@ -10,7 +10,18 @@ import pytest
 
 from mirror.swarm.giving import GIVES, Full, Gift, Giver, Nothing
 from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.taking import CONTACTS_MAX, OFFER_S, OVERDUE, PAUSE_S_MAX, TAKES, Contacts, Pace, Taker
+from mirror.swarm.taking import (
+    CONTACTS_MAX,
+    OFFER_S,
+    OVERDUE,
+    PAUSE_S_MAX,
+    TAKES,
+    URGENT_S,
+    URGENT_S_MAX,
+    Contacts,
+    Pace,
+    Taker,
+)
 
 SEEDS = range(20)
 PIECE_BYTES = 100
@@ -245,3 +256,44 @@ def test_a_node_offers_pieces_while_it_has_places_to_give_them():
     assert isinstance(gifts[0], Gift)
     giver.end(gifts[0], arrived=True)
     assert contacts.gives_more
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_urgent_piece_comes_before_all_others_however_often_it_was_given(seed):
+    rng = random.Random(seed)
+    objects = {name: Pieces.complete(10**9) for name in "abc"}
+    giver = Giver(objects.get, Pace(), Contacts("me", rng))
+    for _ in range(200):
+        urgent = rng.choice("abc")
+        wanted = {name: Wanted(rng.randrange(4), rng.getrandbits(64) | 1, urgent=name == urgent) for name in objects}
+        gift = giver.answer(wanted.items(), 0.0)
+        assert gift == Gift(urgent, wanted[urgent].first, 0)
+        giver.end(gift, arrived=rng.random() < 0.8)
+        objects[urgent].check()
+
+
+@pytest.mark.parametrize("usual_s", [0.01, 2.0, 100.0])
+def test_a_piece_becomes_urgent_while_the_runtime_waits_for_it_and_nobody_sends_it(usual_s):
+    pace, pieces, late = Pace(), Pieces(PIECE_BYTES * 3, PIECE_BYTES), URGENT_S_MAX + 1
+    pace.note(PIECE_BYTES, usual_s)
+    assert [pace.wanted(pieces, now).urgent for now in (0.0, URGENT_S, late)] == [False, False, True]
+    pieces.begin(0, Arrival(PIECE_BYTES, late, 0, PIECE_BYTES))
+    assert not pace.wanted(pieces, late).urgent
+    pieces.end(0)
+    assert not pace.wanted(pieces, late).urgent, "the wait for the next one has just begun"
+
+
+def test_a_leader_whose_registry_is_slow_passes_on_what_is_urgent():
+    pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
+    pace.note(PIECE_BYTES, 0.1)
+    pieces.begin(0, Arrival(PIECE_BYTES, 0.0, 0, 10))
+    giver = Giver({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
+    assert giver.answer([("it", Wanted(0, 1, {0: 10}, urgent=True))], 5.0) == Nothing()
+    assert giver.answer([("it", Wanted(0, 1, {0: 9}, urgent=True))], 5.0) == Gift("it", 0, 9)
+
+
+def test_a_piece_that_is_nearly_there_gets_more_time():
+    pace = Pace()
+    pace.note(PIECE_BYTES, 1.0)
+    half, nearly = (pace.overdue_at(Arrival(PIECE_BYTES, 0.0, 0, have), OVERDUE) for have in (50, 90))
+    assert half == OVERDUE < nearly

@@ -31,7 +31,9 @@ def objects(rng: random.Random) -> list[WantedObject]:
         bits = rng.getrandbits(min(WINDOW_PIECES, count - first))
         begun = {piece: rng.randrange(1, 1000) for piece in range(first, min(first + 3, count - 1))}
         name = Repository.parse(rng.choice(["registry.test", "[::1]:5000", "docker.io"]), "lib/app-1.x")
-        found.append(WantedObject(name, Digest.of(b"%d" % number), size, Wanted(first, bits, begun)))
+        found.append(
+            WantedObject(name, Digest.of(b"%d" % number), size, Wanted(first, bits, begun, rng.random() < 0.5))
+        )
     return found
 
 

@@ -1,9 +1,11 @@
-"""What a node makes of those that give it pieces and break off."""
+"""What a node makes of those that give it pieces slowly, or break off."""
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,7 +23,7 @@ from mirror.peers.piece_taker import PieceTaker
 from mirror.peers.quarantine import Quarantine, TrustedIndex
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import Peers
-from mirror.swarm.taking import Contacts, Pace
+from mirror.swarm.taking import UNKNOWN_S, Contacts, Pace
 from mirror.transfers.spool import Spool
 from tests.herds import Listed
 from tests.serving import answering, scripted
@@ -29,29 +31,51 @@ from tests.serving import answering, scripted
 SIZE = 1_000_000
 BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(b"it"), size=SIZE)
 HEAD = [f"Content-Range: bytes 0-{SIZE - 1}/{SIZE}", f"Content-Length: {SIZE}", f"{PIECE_HEADER}: 0"]
-USUAL_S = 10.0
+
+
+@asynccontextmanager
+async def taking(directory, script, pace):
+    """A layer that comes in pieces from a scripted leader."""
+    rng = random.Random(1)
+    file = Spool(directory, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
+    gaps = Gaps(file, SIZE)
+    gaps.wanted = True
+    async with scripted(script) as server:
+        leader = Holder(Target("leader", "1.1"), server.url, "zone", pieces=True)
+        index = TrustedIndex(Listed([leader]), Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
+        async with (
+            Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers,
+            aclosing(PieceTaker(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
+        ):
+            yield await taker.open_from([leader], replace(BLOB, gaps=gaps), Search()), gaps
+    await file.abort()
 
 
 async def test_a_piece_that_breaks_off_does_not_make_others_seem_late(tmp_path: Path) -> None:
-    pace, rng = Pace(), random.Random(1)
-    pace.note(SIZE, USUAL_S)
-    file = Spool(tmp_path, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
-    assert file is not None
-    gaps = Gaps(file, SIZE)
-    gaps.wanted = True
-    async with scripted(answering("206 Part", HEAD, bytes(1000))) as server:
-        leader = Holder(Target("leader", "1.1"), server.url, "zone", pieces=True)
-        index = TrustedIndex(Listed([leader]), Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
-        async with Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers:
-            taker = PieceTaker(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)
-            content = await taker.open_from([leader], replace(BLOB, gaps=gaps), Search())
-            pieces = content.body.pieces()
-            piece = await anext(pieces)
-            assert isinstance(piece, GapsPiece)
-            while not piece.failure:
-                await gaps.changed()
-            with pytest.raises(UnavailableError):
-                await anext(pieces)
-            await taker.aclose()
-    await file.abort()
-    assert pace.seconds(SIZE) == USUAL_S
+    pace = Pace()
+    async with taking(tmp_path, answering("206 Part", HEAD, bytes(1000)), pace) as (content, gaps):
+        pieces = content.body.pieces()
+        piece = await anext(pieces)
+        assert isinstance(piece, GapsPiece)
+        while not piece.failure:
+            await gaps.changed()
+        with pytest.raises(UnavailableError):
+            await anext(pieces)
+    assert pace.seconds(SIZE) is None
+
+
+@pytest.mark.parametrize("after_a_fast_one", [False, True])
+async def test_the_first_piece_of_a_roll_out_is_not_given_up_for_being_slow(tmp_path, after_a_fast_one):
+    async def slowly(heard, writer):
+        await answering("206 Part", HEAD, bytes(1000))(heard, writer)
+        await asyncio.sleep(2 * UNKNOWN_S)
+        writer.write(bytes(SIZE - 1000))
+        await writer.drain()
+
+    pace = Pace()
+    if after_a_fast_one:
+        pace.note(SIZE, 0.001)
+    async with taking(tmp_path, slowly, pace) as (_, gaps):
+        while gaps.pieces.coming:
+            await gaps.changed()
+        assert gaps.pieces.whole

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from mirror.content.gaps import Gaps, open_rest
-from mirror.content.pieces import Piece
+from mirror.content.pieces import GapsPiece, Piece
 from mirror.content.source import Content, Request, read_all
 from mirror.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.swarm.pieces import Pieces
@@ -90,3 +90,23 @@ async def test_whoever_has_all_by_then_asks_for_the_last_piece_alone(tmp_path: P
     assert registry.asked_from == [10 * EACH]
     assert content.positions == range(EACH, len(DATA))
     await file.abort()
+
+
+async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_its_own(tmp_path, monkeypatch):
+    monkeypatch.setattr("mirror.transfers.transfer.FIRST_BYTES_S", 0.01)
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+
+    class InPieces(InOrder):
+        async def pieces(self):
+            yield GapsPiece(gaps, len(DATA))
+
+    content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), InPieces(0), "peer")
+    transfer = Transfer(content, file, lambda _: None, gaps)
+    given = await transfer.open(BLOB, verified=False)
+    reading = asyncio.create_task(read_all(given.body, len(DATA)))
+    for piece in reversed(range(gaps.pieces.count)):
+        await put(gaps, piece)
+    assert await reading == DATA
+    await transfer.aclose()
