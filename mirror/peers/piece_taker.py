@@ -346,6 +346,7 @@ class PieceTaker:
     async def _until_overdue(self, arrival: Arrival) -> AsyncGenerator[None, None]:
         """Raises `TimeoutError` when a piece is overdue, by what is usual at that time."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def look() -> None:
             nonlocal timer

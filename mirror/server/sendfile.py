@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +25,6 @@ from mirror.content.threads import NoThreadError, begin_in_thread
 from mirror.server.asgi_extensions import ClientGoneError
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import Callable
     from concurrent.futures import Executor
 
@@ -33,13 +34,18 @@ WINDOW_BYTES: Final = 4 * 1024 * 1024
 """The most that is moved in one turn of the event loop, which only a client that is as fast takes: 0.3 to 0.6 ms. More
 delays everybody else on the loop; half of it costs a tenth more CPU per byte, for after each window the interpreter's
 own code has to come back into the cache."""
+AHEAD_BYTES: Final = 2 * WINDOW_BYTES
+"""While no more than this of a cold file waits to be sent, the next window is read."""
 STALL_S: Final = 60.0
 """How long a client may take nothing; runtimes pause for seconds while they unpack."""
 DISK_S: Final = 10.0
 """How long a disk may take to read one window before another source is tried."""
-GATHER_BYTES: Final = 256 * 1024
-"""A relay is woken when so much has come, fewer at both ends, or anything after `GATHER_S`. On a link that is slower
-than this machine it would else be woken for every few packets, which costs more than the bytes."""
+UNSENT_BYTES_MAX: Final = 512 * 1024
+"""How much the kernel takes for a connection ahead of what it can send. Clients that fetch parallel ranges ask for
+"from here to the end" and hang up when they have their part: what was taken ahead of them, up to 4 MiB (tcp_wmem),
+crossed the network for nothing."""
+UNSENT_SHARE: Final = 16
+"""A client that has taken much gets this share of it ahead instead: fewer wake-ups save a third of a sender's CPU."""
 
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 
@@ -49,7 +55,9 @@ class Mover(ABC):
 
     def __init__(self, client: socket.socket, length: int, source_s: float) -> None:
         self._loop = asyncio.get_running_loop()
+        self._connection = client
         self._client = client.fileno()
+        self._unsent = UNSENT_BYTES_MAX
         self._length = length
         self._source_s = source_s
         self.sent = 0
@@ -70,6 +78,8 @@ class Mover(ABC):
         self._open = False
         self._watch_client(on=False)
         self._release()
+        if self._unsent > UNSENT_BYTES_MAX:
+            self._allow_unsent(UNSENT_BYTES_MAX)
         if self._timer is not None:
             self._timer.cancel()
         if self.done.done():
@@ -123,6 +133,13 @@ class Mover(ABC):
     def _moved(self, size: int) -> None:
         self.sent += size
         self._active_at = self._loop.time()
+        if 2 * self._unsent <= min(self.sent // UNSENT_SHARE, WINDOW_BYTES):
+            self._allow_unsent(2 * self._unsent)
+
+    def _allow_unsent(self, size: int) -> None:
+        self._unsent = size
+        with suppress(OSError):  # the bytes go out all the same
+            self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
 
     def _check(self) -> None:
         """Has the one that is waited for been silent for too long?"""
@@ -136,7 +153,7 @@ class Mover(ABC):
 
 
 class FileMover(Mover):
-    """sendfile(2), a window at a time. A window that is not in the page cache is brought there by a thread first."""
+    """sendfile(2), a window at a time. From the first window that is not in the page cache on, a thread reads ahead."""
 
     def __init__(
         self, client: socket.socket, file: int, positions: range, disk: Executor, is_kept: Callable[[], bool]
@@ -147,6 +164,7 @@ class FileMover(Mover):
         self._disk = disk
         self._is_kept = is_kept
         self._warm_until = positions.start
+        self._is_cold = False
         self._warming: asyncio.Future[None] | None = None
         self._step()
 
@@ -158,15 +176,17 @@ class FileMover(Mover):
             self.stop(reason=NOT_KEPT)
             return
         position = self._start + self.sent
+        window = min(self._start + self._length - self._warm_until, WINDOW_BYTES)
+        if position == self._warm_until and not self._is_cold:
+            self._is_cold = not self._is_warm(position, window)
+            self._warm_until += 0 if self._is_cold else window
+        if self._is_cold and window and self._warming is None and self._warm_until - position <= AHEAD_BYTES:
+            self._fetch(self._warm_until, window)
         if position == self._warm_until:
-            window = min(self._length - self.sent, WINDOW_BYTES)
-            if not self._is_warm(position, window):
-                self._wait(for_source=True)
-                self._fetch(position, window)
-                return
-            self._warm_until += window
+            self._wait(for_source=True)
+            return
         try:
-            size = os.sendfile(self._client, self._file, position, self._warm_until - position)
+            size = os.sendfile(self._client, self._file, position, min(self._warm_until - position, WINDOW_BYTES))
         except (BlockingIOError, InterruptedError):
             self._wait(for_source=False)
             return
@@ -210,10 +230,12 @@ class FileMover(Mover):
         error = None if warming.cancelled() else warming.exception()
         if not self._open:
             return
-        self._active_at = self._loop.time()
+        if self._waits_for_source:
+            self._active_at = self._loop.time()
         if error is not None:
             self.stop(reason=str(error))
             return
+        self._warming = None
         self._warm_until = warm_until  # should it have been evicted again meanwhile, sendfile waits for the disk
         self._step()
 
@@ -225,7 +247,7 @@ def _read_ahead(file: int, position: int, size: int) -> None:
     small reads would each take the interpreter's lock from the event loop's thread.
     """
     try:
-        os.posix_fadvise(file, position, 2 * size, os.POSIX_FADV_WILLNEED)
+        os.posix_fadvise(file, 0, 0, os.POSIX_FADV_SEQUENTIAL)  # WILLNEED would read single pages, at more CPU
         null = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
         try:
             while size and (read := os.sendfile(null, file, position, size)):
@@ -313,5 +335,5 @@ class SocketMover(Mover):
             self._gathering = None
             wake_for(self._source, 1)
         if on:
-            wake_for(self._source, min(GATHER_BYTES, worth_waking(self.sent, self._to_come)))
+            wake_for(self._source, worth_waking(self.sent, self._to_come))
             self._gathering = self._loop.call_later(GATHER_S, wake_for, self._source, 1)

@@ -28,7 +28,7 @@ from mirror.content.pieces import FilePiece, SocketPiece, read_piece
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from mirror.server.pipes import PipePool
 from mirror.server.request_limits import LimitedProtocol
-from mirror.server.sendfile import FileMover, Mover, SocketMover
+from mirror.server.sendfile import UNSENT_BYTES_MAX, FileMover, Mover, SocketMover
 
 if TYPE_CHECKING:
     import asyncio
@@ -44,10 +44,6 @@ DISK_THREADS: Final = 4
 not hold up a manifest."""
 JOINED_BYTES_MAX: Final = 64 * 1024
 """Bytes that are copied behind the head of their answer, so that both leave in one call."""
-UNSENT_BYTES_MAX: Final = 512 * 1024
-"""How much the kernel takes for a connection ahead of what it can send. Clients that fetch parallel ranges ask for
-"from here to the end" and hang up when they have their part: what was taken ahead of them, up to 4 MiB (tcp_wmem),
-crossed the network for nothing. A connection that is never short of bytes is not slower for it."""
 JUST_NOW_MS: Final = 500
 """A client to which nothing was sent for longer says nothing of how much it could take."""
 _STATUS_LINES: Final = {200: b"200 OK", 206: b"206 Partial Content"}
