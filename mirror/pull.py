@@ -58,10 +58,10 @@ log = logging.getLogger(__name__)
 class Pull:
     """A `Source` made of others: the store, then `peers`, the `herd` and `upstream`. All is by digest.
 
-    `verify_all`: hash also what the runtime verifies when it commits. `expect` is told which small objects a client
-    will ask for. They are fetched early (`mirror.transfers.early`), unless this node `holds` them, or the client may
-    not have them: `check` raises what it would hear. `relayed` asks members through whom a registry's object came who
-    gave it, and whether all of them said.
+    `verify_all`: hash also what the runtime verifies when it commits. The small objects that a manifest lists are
+    fetched early for runtimes (`mirror.transfers.early`), unless this node `holds` them, or the client may not have
+    them: `check` raises what it would hear. For other clients `expect` is told of them. `relayed` asks members through
+    whom a registry's object came who gave it, and whether all of them said.
     """
 
     def __init__(
@@ -156,9 +156,10 @@ class Pull:
 
     def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
         """A manifest was given to a client, which may want what it lists."""
-        self._expected_by_herd(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
         if request.user_agent.startswith(RUNTIMES):
             self._early.expect(request.repository, sizes, partial(self._fetch_early, request))
+        else:
+            self._expected_by_herd(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
 
     async def _fetch_early(self, request: Request, digest: Digest) -> None:
         """Begin a transfer of a small blob, which stays for a moment though nobody reads it."""

@@ -3,7 +3,7 @@
 Tags come first, each with its manifest. Of all other objects the latest count: an image that has just arrived is the
 one that the next nodes ask for. What is left out comes back as soon as there is room.
 
-Nothing here does I/O. `changes` looks at everything: some milliseconds for as much as fits.
+Nothing here does I/O. `changes` looks only at what changed while all fits, else at everything: some milliseconds.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ class Advertised:
         self._content: dict[bytes, None] = {}  # the latest comes last
         self._tags: dict[bytes, bytes] = {}  # with the elements of their manifests
         self._told: dict[bytes, None] = {}
+        self._changed: dict[bytes, None] = {}
 
     @property
     def left_out(self) -> int:
@@ -40,27 +41,47 @@ class Advertised:
     def add(self, key: bytes) -> None:
         """The store has an object."""
         self._content[key] = None
+        self._changed[key] = None
 
     def remove(self, key: bytes) -> None:
         """The store does not have it any more."""
         self._content.pop(key, None)
+        self._changed[key] = None
 
     def add_tag(self, key: bytes, manifest: bytes) -> None:
         """The store has a tag; `manifest` is the element of what it means."""
         self._tags[key] = manifest
+        self._changed[key] = None
 
     def remove_tag(self, key: bytes) -> None:
         """The store does not know the tag any more."""
         del self._tags[key]
+        self._changed[key] = None
 
     def changes(self) -> tuple[list[bytes], list[bytes]]:
         """What to withdraw, and then what to add, since this was asked last."""
+        changed, self._changed = self._changed, {}
+        if self._told and len(self._told) + len(changed) < self._elements_max:
+            return self._follow(changed)
         before, self._told = self._told, {}
         for key in self._by_use():
             if len(self._told) == self._elements_max:
                 break
             self._told[key] = None
         return [key for key in before if key not in self._told], [key for key in self._told if key not in before]
+
+    def _follow(self, changed: dict[bytes, None]) -> tuple[list[bytes], list[bytes]]:
+        """The same where nothing was left out, and nothing will be."""
+        withdrawn, new = [], []
+        for key in changed:
+            is_there = key in self._content or key in self._tags
+            if is_there and key not in self._told:
+                self._told[key] = None
+                new.append(key)
+            elif not is_there and key in self._told:
+                del self._told[key]
+                withdrawn.append(key)
+        return withdrawn, new
 
     def _by_use(self) -> Iterator[bytes]:
         """All elements, the most useful first; some of them twice."""

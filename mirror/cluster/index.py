@@ -59,6 +59,7 @@ class Cluster:
         self._clock = clock
         self._roster: Roster | None = None
         self._roster_until = 0.0
+        self._live: list[Member] = []
         self._tags: dict[tuple[Repository, Tag], bytes] = {}
         self._advertised = Advertised()
         self._left_out = 0
@@ -156,7 +157,9 @@ class Cluster:
         if self._roster is None or now > self._roster_until:
             me = self._node.me
             live = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
-            self._roster = Roster(Place(me.name, me.zone), [Place(each.name, each.zone) for each in live])
+            if self._roster is None or live != self._live:
+                self._live = live
+                self._roster = Roster(Place(me.name, me.zone), [Place(each.name, each.zone) for each in live])
             self._roster_until = now + ROSTER_S * len(live)
         return self._roster
 

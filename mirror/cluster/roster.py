@@ -8,6 +8,7 @@ to increase hit rates", 1998).
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from hashlib import blake2b
 from heapq import nlargest
 from typing import TYPE_CHECKING, Final
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 RANKS: Final = 3
 """How many members are asked in turn before a node goes its own way."""
+OBJECTS_MAX: Final = 32
+"""Rankings that are kept: each claim, renewal and release of an object needs the same one."""
 
 _MASK: Final = 2**64 - 1
 
@@ -35,20 +38,22 @@ class Roster:
     def __init__(self, me: Place, others: Iterable[Place]) -> None:
         self.me = me
         everybody = [(_hash(place.name.encode()), place.name, place.zone) for place in (me, *others)]
-        self._cluster = [(number, name) for number, name, _ in everybody]
-        self._zone = [(number, name) for number, name, zone in everybody if zone == me.zone]
-        self.size = len(self._zone)
+        cluster = [(number, name) for number, name, _ in everybody]
+        zone = [(number, name) for number, name, where in everybody if where == me.zone]
+        self.size = len(zone)
         """How many members this node's zone has."""
-        self.zoned = len(self._zone) < len(everybody)
+        self.zoned = len(zone) < len(everybody)
         """Whether there are members in other zones."""
+        self._in_zone = lru_cache(OBJECTS_MAX)(partial(_ranked, zone))
+        self._in_cluster = lru_cache(OBJECTS_MAX)(partial(_ranked, cluster))
 
     def in_zone(self, key: bytes) -> list[str]:
         """Who coordinates an object in this node's zone: the first in rank, and those that take over, in order."""
-        return _ranked(self._zone, key)
+        return list(self._in_zone(key))
 
     def in_cluster(self, key: bytes) -> list[str]:
         """The same among all members."""
-        return _ranked(self._cluster, key)
+        return list(self._in_cluster(key))
 
 
 def by_weight(names: Iterable[str], key: bytes) -> list[str]:

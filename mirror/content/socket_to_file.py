@@ -21,6 +21,8 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from mirror.ticks import to_tick
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
@@ -29,8 +31,8 @@ BATCH_BYTES: Final = 4 * 1024 * 1024
 BATCH_S: Final = 0.02
 """The longest that one call takes, but for the disk."""
 GATHER_BYTES: Final = 1024 * 1024
-GATHER_S: Final = 0.25
-"""A thread is called when so much has come, or when anything has after this time: the most that a byte is late at each
+GATHER_S: Final = 0.2
+"""A thread is called when so much has come, or when anything has after about this time: a byte is that late at each
 node that it passes, but for the first and the last ones (`worth_waking`). On slow links the CPU goes by wake-ups and
 not by bytes: 0.03 s costs three times as much at 50 Mbit/s."""
 GATHER_BYTES_MIN: Final = 64 * 1024
@@ -126,12 +128,12 @@ async def readable(connection: socket.socket, wanted: int, silence_s: float, gat
 
 @contextlib.contextmanager
 def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S) -> Iterator[None]:
-    """Meanwhile a connection is readable from `size` bytes on, and after `gather_s` from one.
+    """Meanwhile a connection is readable from `size` bytes on, and after about `gather_s` from one.
 
     `wake` is `wake_for` with that connection.
     """
     wake(size)
-    later = asyncio.get_running_loop().call_later(gather_s, wake, 1)
+    later = asyncio.get_running_loop().call_later(to_tick(gather_s), wake, 1)  # one wake-up for all connections
     try:
         yield
     finally:

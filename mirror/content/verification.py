@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.content.source import part_in_memory, read_all, read_chunks
 from mirror.errors import CorruptError, UnavailableError
-from mirror.oci import MANIFEST_BYTES_MAX, SMALL_BYTES_MAX, Kind, is_manifest_type, manifest_media_type
+from mirror.oci import MANIFEST_BYTES_MAX, Kind, is_manifest_type, manifest_media_type
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 VERIFY_FIRST_BYTES_MAX: Final = 8 * 1000 * 1000
 """Raising it holds more back (memory per request, and time to the first byte) and verifies more."""
+IN_MEMORY_BYTES_MAX: Final = 256 * 1024
+"""A blob up to this size goes through no file. Nodes pass it on only when they have all of it."""
 SIZED_S: Final = 5.0
 """How long a blob that may be small is read before it streams. Raising it verifies more of what comes slowly, and is a
 part of what a client waits for an answer (`mirror.registry.endpoints.ANSWER_S_MAX`)."""
@@ -37,9 +39,9 @@ part of what a client waits for an answer (`mirror.registry.endpoints.ANSWER_S_M
 def hashed_on_its_way(request: Request, size: int | None) -> bool:
     """Whether an object is hashed where it is put while it comes, and given to no runtime before.
 
-    The smallest are not: a coordinator gives them in its answer.
+    The smallest are not: they are read whole, which costs less than a file.
     """
-    return request.kind is Kind.BLOB and size is not None and SMALL_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
+    return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
 
 
 async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:

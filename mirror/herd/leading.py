@@ -5,6 +5,7 @@ A small one is handed to the coordinators whole, who give it to others themselve
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -26,12 +27,14 @@ def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: b
     """
     if leases:
         body, size = content.body, content.descriptor.size
-        if hands_over and isinstance(body, MemoryBody) and len(body.data) == size and size <= SMALL_BYTES_MAX:
+        content.unshared = partial(_end, leases, End.LOST)
+        content.only_reader = False  # others were told to follow
+        if not isinstance(body, MemoryBody) or len(body.data) != size:
+            content.body = _LedBody(body, leases, offset, size)
+        elif hands_over and size <= SMALL_BYTES_MAX:
             _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
         else:
-            content.body = _LedBody(body, leases, offset, size)
-            content.unshared = partial(_end, leases, End.LOST)
-            content.only_reader = False  # others were told to follow
+            asyncio.get_running_loop().call_soon(_end, leases, End.DONE)  # unless it is `unshared` by then
     return content
 
 

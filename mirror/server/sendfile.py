@@ -23,6 +23,7 @@ from mirror.content.pieces import NOT_KEPT
 from mirror.content.socket_to_file import GATHER_S, wake_for, worth_waking
 from mirror.content.threads import NoThreadError, begin_in_thread
 from mirror.server.asgi_extensions import ClientGoneError
+from mirror.server.pipes import LARGE_PIPE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,6 +41,9 @@ STALL_S: Final = 60.0
 """How long a client may take nothing; runtimes pause for seconds while they unpack."""
 DISK_S: Final = 10.0
 """How long a disk may take to read one window before another source is tried."""
+GATHER_BYTES: Final = LARGE_PIPE_BYTES
+"""A relay is woken when so much has come, fewer at both ends, or anything after `GATHER_S`. On a link that is slower
+than this machine it would else be woken for every few packets, which costs more than the bytes."""
 UNSENT_BYTES_MAX: Final = 512 * 1024
 """How much the kernel takes for a connection ahead of what it can send. Clients that fetch parallel ranges ask for
 "from here to the end" and hang up when they have their part: what was taken ahead of them, up to 4 MiB (tcp_wmem),
@@ -335,5 +339,5 @@ class SocketMover(Mover):
             self._gathering = None
             wake_for(self._source, 1)
         if on:
-            wake_for(self._source, worth_waking(self.sent, self._to_come))
+            wake_for(self._source, min(GATHER_BYTES, worth_waking(self.sent, self._to_come)))
             self._gathering = self._loop.call_later(GATHER_S, wake_for, self._source, 1)

@@ -27,6 +27,8 @@ AHEAD: Final = 12
 """How many objects are looked at behind the last one that was asked for."""
 AT_A_TIME: Final = 3
 """How many objects a runtime downloads at a time; behind so many large ones it comes late."""
+STAGGER_S: Final = 0.005
+"""Between the starts of two fetches. All at once would hold up the first object, which the runtime is waiting for."""
 IMAGES_MAX: Final = 256
 RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
 """How the names of clients begin that take what a manifest lists. Others may only want to look at it."""
@@ -90,13 +92,15 @@ class EarlyFetches:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _begin(self, image: Image, fetch: Callable[[Digest], Awaitable[None]]) -> None:
-        for digest in image.next():
-            task = asyncio.create_task(_try(fetch, digest))
+        for place, digest in enumerate(image.next()):
+            task = asyncio.create_task(_try(fetch, digest, place * STAGGER_S))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
 
-async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
+async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest, after_s: float) -> None:
     """Whoever asks for it then hears what is wrong."""
+    if after_s:
+        await asyncio.sleep(after_s)
     with suppress(SourceError, OSError):
         await fetch(digest)

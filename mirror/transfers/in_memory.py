@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from mirror.content.source import MemoryBody, part_in_memory
-from mirror.oci import SMALL_BYTES_MAX
+from mirror.content.verification import IN_MEMORY_BYTES_MAX
 
 if TYPE_CHECKING:
     from mirror.content.source import Content, Request
@@ -33,7 +33,7 @@ class InMemory(Generic[Key]):
     def keep(self, key: Key, content: Content) -> bool:
         """Keep a content that is all of its object, if it is in memory, and there is room."""
         size = len(content.body.data) if isinstance(content.body, MemoryBody) else 0
-        if size != content.descriptor.size or not 0 < size <= SMALL_BYTES_MAX or self._bytes + size > BYTES_MAX:
+        if size != content.descriptor.size or not 0 < size <= IN_MEMORY_BYTES_MAX or self._bytes + size > BYTES_MAX:
             return False
         self._drop(key)
         self._contents[key] = content

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from mirror.errors import SourceError, UnavailableError
@@ -52,14 +53,15 @@ class Unpinned:
         self._namespaces = tuple(namespaces)
         self._content = content
         self._absence = absence
-        self._arrived: dict[Digest, float] = {}
+        self._arrived: OrderedDict[Digest, float] = OrderedDict()  # the oldest first
         self._vanished: set[Digest] = set()
         self._woken = asyncio.Event()
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
         """Take note of what arrived and what vanished; the listing at the start is no arrival."""
         now = time.monotonic()
-        self._arrived = {digest: at for digest, at in self._arrived.items() if now - at < RECENT_S}
+        while now - next(iter(self._arrived.values()), now) > RECENT_S:
+            self._arrived.popitem(last=False)
         for event in batch:
             match event:
                 case ContentAdded(digest):

@@ -398,8 +398,8 @@ async def test_a_window_that_may_have_to_come_from_the_disk_is_read_by_a_thread(
     async with serving(app) as url, client(url) as http:
         await http.ask(request("/file"))
         assert await http.answer() == DATA
-    assert len(asked) == -(-len(DATA) // sendfile.WINDOW_BYTES), "each window was looked at once"
-    assert read == asked
+    assert asked == [0], "more looks would disturb the kernel's read-ahead"
+    assert read == list(range(0, len(DATA), sendfile.WINDOW_BYTES))
 
 
 async def test_a_disk_that_does_not_answer_is_given_up(app: App, monkeypatch: pytest.MonkeyPatch) -> None:

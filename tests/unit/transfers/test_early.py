@@ -6,7 +6,7 @@ import asyncio
 
 from mirror.errors import NotFoundError
 from mirror.oci import Digest, Repository
-from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, EarlyFetches, Image
+from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, STAGGER_S, EarlyFetches, Image
 
 SMALL, LARGE = 1000, EARLY_BYTES_MAX + 1
 
@@ -56,6 +56,8 @@ async def test_what_cannot_be_had_is_left_to_the_client() -> None:
     early.expect(repository, {name(0): SMALL, name(1): SMALL}, fetch)
     early.asked(repository, name(0), fetch)
     await asyncio.sleep(0)
+    assert asked == [name(0)], "the first one has a head start"
+    await asyncio.sleep(2 * STAGGER_S)
     await early.aclose()
     assert asked == [name(0), name(1)]
 
@@ -70,6 +72,7 @@ async def test_few_images_are_remembered() -> None:
     for number in range(IMAGES_MAX + 1):
         early.expect(Repository("registry.test", f"lib/app{number}"), many, fetch)
     await asyncio.sleep(0)
+    await early.aclose()
     fetched.clear()
     for number in (0, 1):
         early.asked(Repository("registry.test", f"lib/app{number}"), name(0), fetch)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from mirror.content.source import Content, MemoryBody, Request, read_all
-from mirror.oci import OCI_MANIFEST, SMALL_BYTES_MAX, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.content.verification import IN_MEMORY_BYTES_MAX
+from mirror.oci import OCI_MANIFEST, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.transfers.in_memory import BYTES_MAX, InMemory
 
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.MANIFEST, Digest.of(b"{}"))
@@ -34,7 +35,10 @@ async def test_it_is_given_whole_or_in_part_until_its_time_is_over() -> None:
 async def test_parts_and_large_objects_are_not_kept_nor_more_than_there_is_room_for() -> None:
     objects: InMemory[int] = InMemory(60)
     assert not objects.keep(0, content(b"0123456789", start=1))
-    assert not objects.keep(0, content(bytes(SMALL_BYTES_MAX + 1)))
-    kept = [objects.keep(number, content(bytes(SMALL_BYTES_MAX))) for number in range(BYTES_MAX // SMALL_BYTES_MAX + 1)]
+    assert not objects.keep(0, content(bytes(IN_MEMORY_BYTES_MAX + 1)))
+    kept = [
+        objects.keep(number, content(bytes(IN_MEMORY_BYTES_MAX)))
+        for number in range(BYTES_MAX // IN_MEMORY_BYTES_MAX + 1)
+    ]
     assert kept == [True] * (len(kept) - 1) + [False]
     assert objects.find(0) is not None
