@@ -135,16 +135,18 @@ class PieceGiver:
             await _refuse(send, (503 if isinstance(answer, Full) else 404) if knows else 410, names)
             return
 
-        arrived = False
+        arrived = refused = False
 
         async def send_piece(message: Message) -> None:
-            nonlocal arrived
+            nonlocal arrived, refused
             begins = message["type"] == "http.response.start"
             if begins:
+                if refused := message["status"] != 206:  # by the rules, or the store: asking for the blob tells why
+                    message["status"] = 410
                 number = (PIECE_HEADER.lower().encode(), b"%d" % wanted.index(answer.object))
                 message["headers"] = [*message.get("headers", ()), names, number]
             await send(message)
-            arrived = not begins and not message.get("more_body", False)
+            arrived = not (begins or refused or message.get("more_body", False))
 
         try:
             await self._blobs(_as_part(scope, answer), receive, send_piece)
@@ -158,8 +160,11 @@ class PieceGiver:
         digest, now = scope["path"].rpartition("/")[2], asyncio.get_running_loop().time()
         self._asked_at = {key: at for key, at in self._asked_at.items() if now - at < LATELY_S}
         self._asked_at[digest, reader] = now
-        if sum(key[0] == digest for key in self._asked_at) <= STREAMS_MAX:
+        asked = [key for key in self._asked_at if key[0] == digest]
+        if len(asked) <= STREAMS_MAX:
             return False
+        if len(asked) > STREAMS_MAX + 1:  # a thousand more would tell nothing new
+            del self._asked_at[asked[0]]
         registry = dict(parse_qsl(scope["query_string"].decode("latin-1"))).get("ns", "")
         with suppress(InvalidDigestError):
             return self._supply.takes_part(registry, Digest.parse(digest))

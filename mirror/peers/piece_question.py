@@ -10,7 +10,7 @@ It is a GET with all in its path, as the MAC covers that. The answer is that to 
 
 - 404: nothing for you yet;
 - 503: full;
-- 410: I take part in none of these; ask for the blob as ever.
+- 410: I take part in none of these, or cannot give it; ask for the blob as ever.
 
 Each answer names others that take part, in `Skvaller-Alternatives`.
 """

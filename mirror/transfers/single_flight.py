@@ -193,7 +193,7 @@ class Transfers:
         The others that wait for the object wait for this. Raises as `source` does.
         """
         async with self._opening(request):
-            rest = replace(request.in_part(ByteRange.starting_at(transfer.written)), hashes=True)
+            rest = replace(request.in_part(ByteRange.starting_at(transfer.written)), hashes=True, gaps=transfer.gaps)
             content = await source.open(rest)
             if content.positions != range(transfer.written, transfer.size) or not transfer.paused:
                 await content.body.aclose()
