@@ -179,7 +179,7 @@ class PieceNode(Node):
     def request(self, digest: Digest) -> Request:
         gaps: Any = Gaps(None, self.cluster.size)  # type: ignore[arg-type] - nothing is written
         gaps.pieces = self.pieces[digest]
-        return replace(super().request(digest), gaps=gaps)
+        return replace(super().request(digest), gaps=gaps, size=self.cluster.size)
 
     def unreachable(self) -> set[str]:
         now = asyncio.get_running_loop().time()

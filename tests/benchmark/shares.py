@@ -1,11 +1,11 @@
 """Where the CPU of an agent goes: while it serves small objects, its own or new ones, or has nothing to do.
 
-    python -m tests.benchmark.shares [manifest | blob | new | herd | idle] [--seconds N]
+    python -m tests.benchmark.shares [manifest | blob | new | first | herd | idle] [--seconds N]
 
 The agent's stack is looked at every few milliseconds of CPU. Each look counts for the innermost part of the product
 that is on it; what other threads do counts for the event loop. `new` asks one of three agents for manifests that nobody
-has, and counts what all three do. In `herd` eight nodes with links of 50 Mbit/s pull an image of 60 MB at once. Needs
-root and gcc, but not for `idle`.
+has, and counts what all three do. In `herd` eight nodes with links of 50 Mbit/s pull an image of 60 MB at once. In
+`first` a containerd pulls new images of 12 small layers. Needs root and gcc, but not for `idle`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import Counter
 from pathlib import Path
 
 from mirror.demo.scene import running_agents
-from tests.benchmark import one_manifest
+from tests.benchmark import first_pull, one_manifest
 from tests.benchmark.herd import limit
 from tests.benchmark.measure import (
     MEGABYTE,
@@ -78,9 +78,10 @@ OTHER = "the event loop, and all else"
 NODES = 8
 MBIT = 50
 LAYERS = [30 * MEGABYTE, 15 * MEGABYTE, 9 * MEGABYTE, 4 * MEGABYTE, 2 * MEGABYTE]
-START_S = 4.0
+START_S = 8.0
 """What an agent does in this time after its start does not count."""
 NEW_TURNS = 10
+FIRST_PULLS = 30
 
 
 def part_of(stack: str) -> str:
@@ -145,6 +146,18 @@ async def roll_out(directory: Path) -> None:
         await asyncio.gather(*(agent.process.stop() for agent in agents))
 
 
+async def pull_first(directory: Path) -> None:
+    """Let one node pull images that nobody has."""
+    async with Lab.open() as lab:
+        registry, nodes = await lab.add_registry(), await lab.add_nodes(first_pull.AGENTS)
+        images = [await registry.publish(f"lib/new{number}:v1", first_pull.LAYERS) for number in range(FIRST_PULLS)]
+        agents = await start_agents(nodes, registry, code=directory)
+        await asyncio.sleep(START_S)
+        for image in images:
+            await nodes[0].pull(image.name)
+        await asyncio.gather(*(agent.process.stop() for agent in agents))
+
+
 def main(what: str, seconds: float) -> None:
     """Let it work, and print the shares."""
     with tempfile.TemporaryDirectory(prefix="skvaller-shares-") as name:
@@ -154,6 +167,8 @@ def main(what: str, seconds: float) -> None:
             asyncio.run(rest(seconds))
         elif what == "herd":
             asyncio.run(roll_out(directory))
+        elif what == "first":
+            asyncio.run(pull_first(directory))
         elif what == "new":
             fetch(directory)
         else:
@@ -168,9 +183,11 @@ def main(what: str, seconds: float) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", nargs="?", choices=["manifest", "blob", "new", "herd", "idle"], default="manifest")
+    parser.add_argument(
+        "what", nargs="?", choices=["manifest", "blob", "new", "first", "herd", "idle"], default="manifest"
+    )
     parser.add_argument("--seconds", type=float, default=20.0)
     options = parser.parse_args()
-    if options.what not in {"herd", "idle"}:
+    if options.what not in {"first", "herd", "idle"}:
         in_quiet_network("tests.benchmark.shares")
     main(options.what, options.seconds)

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+import trustme
 import uvloop
 
 from mirror.cluster.roster import Place, Roster
@@ -49,7 +50,7 @@ def small_pieces(chain_max: int = 0):
 
 
 @asynccontextmanager
-async def roll_out(takers: int, old: int = 0, chain_max: int = 0):
+async def roll_out(takers: int, old: int = 0, chain_max: int = 0, *, tls: bool = False):
     """One agent that keeps what it gets, and others whose runtimes do; all send slowly. The `old` know no pieces."""
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="skvaller-roll-out-")))
@@ -58,16 +59,28 @@ async def roll_out(takers: int, old: int = 0, chain_max: int = 0):
         server = await asyncio.start_server(registry.serve, HOST, 0, limit=1 << 20)
         stack.callback(server.close)
         registry.port = server.sockets[0].getsockname()[1]
-        agents = []
+        agents, files = [], tls_settings(directory) if tls else {}
         for number in range(1 + takers):
             place = directory / f"node-{number}"
             content = {"containerd_socket": str(place / "none.sock"), "containerd_content_dir": str(place)}
             store = {"store": "containerd", **content} if number else {"layout_dir": str(place)}
             store["pieces"] = "no" if 0 < number <= old else "yes"
+            store |= files
             seed = agents[0] if agents else None
             agents.append(await start_agent(place.name, place, registry, seed, number, upload_rate=BYTES_S, **store))
             stack.push_async_callback(agents[-1].stop)
         yield Scene(registry, agents[0], agents[1]), agents
+
+
+def tls_settings(directory: Path) -> dict[str, str]:
+    """A certificate that all agents show to each other."""
+    authority = trustme.CA()
+    issued = authority.issue_cert("peer")
+    pems = {"certificate": issued.cert_chain_pems[0], "key": issued.private_key_pem, "authority": authority.cert_pem}
+    for name, pem in pems.items():
+        (directory / name).touch(0o600)
+        pem.write_to_path(directory / name)
+    return {f"peer_{name}": str(directory / name) for name in pems}
 
 
 def in_pieces():
@@ -82,10 +95,10 @@ def in_pieces():
     return wanted, patch.object(Gaps, "want", noting)
 
 
-async def together(*, held: bool, spread_s: float = 0.0, old: int = 0) -> None:
+async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool = False) -> None:
     """All get a layer, one `spread_s` after the other; one has it, if it is `held`."""
     wanted, noting = in_pieces()
-    async with roll_out(4 + old, old) as (here, agents):
+    async with roll_out(4 + old, old, tls=tls) as (here, agents):
         path = here.put(SIZE)
         image = here.registry.put_image(path)
         if held:
@@ -277,6 +290,7 @@ CASES = {
     "nobody has it, one after the other": partial(together, held=False, spread_s=SPREAD_S),
     "one node has it, and two know no pieces": partial(together, held=True, old=2),
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
+    "nobody has it, and nodes speak TLS": partial(together, held=False, tls=True),
     "the node that leads knows no pieces": led_by_older,
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
