@@ -59,7 +59,6 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
         patch("mirror.stores.manifests_in_memory.KEPT_S", 0.0),
         patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
         patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 512 * 1024),
-        patch("mirror.peers.piece_giver.STREAMS_MAX", 0),
         patch("mirror.peers.upload_slots.CHAIN_MAX", 0),
         patch("mirror.upstream.refusals.RETRY_S", 0.0),
         patch("mirror.herd.claims.YOUNG_S", 0.0),
