@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 
 FIRST_S: Final = 2.0
 """How long the first piece may take to begin; then the one who asked hears that nobody has anything yet."""
+CROWDED_OUT_S: Final = 4.0
+"""An object that has waited so long while other pieces are on their way only waits for its turn, and counts as found.
+Until then the coordinator is asked again: the registry may have refused its leader."""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long nothing may come of an object before its reader looks for another source."""
 DOUBTED_SILENCE_S: Final = 3.0
@@ -53,7 +56,7 @@ DOUBTED_SILENCE_S: Final = 3.0
 OVERDUE_S_MIN: Final = 0.5
 """No piece is given up sooner: a lost packet or a busy process can hold it up that long."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
-GATHER_S: Final = 1.0
+GATHER_S: Final = 0.5
 """A thread puts bytes into the file when many have come, or when anything has after this time. Several pieces come at a
 time, so each is slower than a stream would be, and who passes it on has others to give meanwhile."""
 
@@ -125,11 +128,13 @@ class PieceTaker:
         each = self._objects[gaps]
         try:
             async with asyncio.timeout(FIRST_S):
-                while not (gaps.pieces.coming or gaps.pieces.here >> start // gaps.pieces.piece_bytes or body.failure):
+                while not (gaps.pieces.coming or gaps.reached > start or body.failure):
                     await gaps.changed()
         except TimeoutError:
-            if not (each.queued or any(other.pieces.coming for other in self._objects)):
+            crowded_out = each.queued or any(other.pieces.coming for other in self._objects)
+            if not crowded_out:
                 search.barren.add(each.entry)
+            if not crowded_out or search.waited_s < CROWDED_OUT_S:
                 raise NotYetError("nobody has anything of it yet") from None
         if body.failure:
             self._objects.pop(gaps, None)

@@ -10,6 +10,10 @@ has that from no other node. Further down a reader more would get nothing that i
 gets more itself, all its readers would share that. Who has waited gets a slot beyond that too: nobody starves because
 others are slow. Whoever this node itself has the blob from gets a 404 at once, before it waits for what it would have
 to give itself. A 429 is never given: runtimes repeat it at once. Manifests are small and need no slot.
+
+In a large zone pieces (`mirror.swarm`) take the place of the tree. The tree is left for members that know no pieces, as
+those of 0.1.0, and for layers that are too small for pieces or too large for the spool. `CHILDREN_MAX` can go when
+there are none of these; chains need all the rest.
 """
 
 from __future__ import annotations

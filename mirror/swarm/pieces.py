@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 PIECES: Final = 256
 """A large object has so many pieces, or half as many, or something between: fewer spread later, and more cost more."""
 PIECE_BYTES_MIN: Final = 2 * 1024 * 1024
-"""A question and its answer cost as much CPU as half a megabyte of bytes."""
+"""Only for objects up to 256 MiB, which would have too few pieces otherwise. A question and its answer cost as much CPU
+as half a megabyte of bytes."""
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
 WINDOW_PIECES: Final = 64
 """How far beyond the first piece that it lacks a node asks for others. It bounds what lies in the spool before the
@@ -23,7 +24,8 @@ runtime reads it; below 0.1 of the object a roll-out takes longer."""
 
 def piece_bytes(size: int) -> int:
     """How large the pieces of an object are: all members find the same power of two."""
-    return min(max(1 << (-(-size // PIECES) - 1).bit_length(), PIECE_BYTES_MIN), PIECE_BYTES_MAX)
+    least = PIECE_BYTES_MIN if size <= PIECE_BYTES_MIN * PIECES // 2 else 2 * PIECE_BYTES_MIN
+    return min(max(1 << (-(-size // PIECES) - 1).bit_length(), least), PIECE_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
