@@ -16,13 +16,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 from fnmatch import fnmatchcase
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.cluster.protection import Protection, find_rule
 from mirror.oci import Digest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from mirror.oci import Reference, Repository, Tag
 
@@ -116,14 +117,17 @@ class Policy:
     protection: Protection = field(init=False)
     """Both: of these registries content is given only to those whom the registry lets in."""
 
+    _of: Callable[[str], RegistryPolicy] = field(init=False, repr=False, compare=False)
+
     def __post_init__(self) -> None:
+        object.__setattr__(self, "_of", lru_cache(REGISTRIES_MAX)(partial(_rules_of, self.registries)))
         rules = ((name, each.authorize is Authorize.UPSTREAM) for name, each in self.registries.items())
         object.__setattr__(self, "own", Protection.of(rules))
         object.__setattr__(self, "protection", self.own | self.others)
 
     def of(self, registry: str) -> RegistryPolicy:
         """The rules of one registry."""
-        return self.registries.get(find_rule(registry, self.registries), _DEFAULT)
+        return self._of(registry)
 
     def mirrors(self, repository: Repository, reference: Reference | None) -> bool:
         """Whether an object or a list of a repository is mirrored."""
@@ -149,6 +153,12 @@ class Policy:
 
 
 _DEFAULT: Final = RegistryPolicy()
+REGISTRIES_MAX: Final = 64
+"""For so many it is remembered which rule counts: each request needs it."""
+
+
+def _rules_of(registries: Mapping[str, RegistryPolicy], registry: str) -> RegistryPolicy:
+    return registries.get(find_rule(registry, registries), _DEFAULT)
 
 
 def _covers(pattern: str, name: str, tag: Tag | None, *, whole: bool) -> bool:

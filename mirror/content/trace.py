@@ -114,7 +114,7 @@ _WORDS: Final = {
 class RequestTrace:
     """The id of a request and the steps that were taken for it; `watch` is told of each at once."""
 
-    id: str = field(default_factory=lambda: f"{_random.getrandbits(64):016x}")
+    id: str = field(default_factory=lambda: _random.getrandbits(64).to_bytes(8).hex())
     watch: Callable[[Step], None] | None = None
     steps: list[Step] = field(default_factory=list)
 

@@ -95,12 +95,12 @@ def read_request(
     except InvalidReferenceError as error:
         raise _refusal(error) from error
     return Request(
-        repository=repository,
-        kind=asked.kind,
-        reference=reference,
-        range=_read_range(headers, reference) if "range" in headers else None,
-        accept=headers.get("accept", ""),
-        authorization=headers.get("authorization"),
+        repository,
+        asked.kind,
+        reference,
+        _read_range(headers, reference) if "range" in headers else None,
+        headers.get("accept", ""),
+        headers.get("authorization"),
         all_or_nothing=registry is None,
         user_agent=headers.get("user-agent", ""),
         protection=headers.get(_PROTECTION, ""),
