@@ -56,8 +56,8 @@ MUTANTS = (
     Mutant(
         "who gives does not look at the rules of who asks",
         "mirror/access/provenance.py",
-        "return self._policy().protection | Protection.parse(request.protection)",
-        "return self._policy().protection",
+        "return own | Protection.parse(request.protection) if request.protection else own",
+        "return own",
     ),
     Mutant(
         "members that do not look at whose an object is are asked all the same",
