@@ -67,7 +67,7 @@ class StraightBody:
         age_s = asyncio.get_running_loop().time() - self._began_at
         if age_s > RESTART_S_MAX or stream.came > RESTART_PART_MAX * len(self._positions):
             return None
-        return replace(self.request, gaps=None, slot_at=self._content.holder)
+        return replace(self.request, gaps=None, slot_at=self._content.holder, missed=set())
 
     def move_to(self, transfer: Transfer) -> None:
         """Leave the holder, and go on from that transfer."""

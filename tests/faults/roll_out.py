@@ -26,6 +26,7 @@ from mirror.herd.messages import Lead
 from mirror.peers.piece_question import OBJECTS_MAX
 from mirror.peers.upload_slots import CHAIN_MAX
 from mirror.swarm.pieces import Pieces
+from mirror.transfers.single_flight import Transfers
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
 SIZE = 15_000_000
@@ -118,6 +119,18 @@ async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool
             await asyncio.gather(*(pull(number, agent) for number, agent in enumerate(agents[held:])))
         assert wanted, "no node took pieces"
         assert len(here.gets(path)) <= 1, here.gets(path)
+
+
+async def missed_before() -> None:
+    """The only reader asked its holder in vain a moment ago. That does not count when it begins again for others."""
+    straight_on = Transfers._straight_on
+
+    def missed(transfers, request, source, content, file):
+        request.missed.add(content.holder)
+        return straight_on(transfers, request, source, content, file)
+
+    with patch.object(Transfers, "_straight_on", missed):
+        await chained(old=0)
 
 
 async def led_by_older() -> None:
@@ -294,6 +307,7 @@ CASES = {
     "the node that leads knows no pieces": led_by_older,
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
+    "others join the only reader, whose holder had nothing at first": missed_before,
     "two nodes lead": partial(led_twice, chain_max=0),
     "two nodes of a small zone lead": partial(led_twice, chain_max=CHAIN_MAX),
     "many layers at a time": many_layers,
