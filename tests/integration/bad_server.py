@@ -31,6 +31,7 @@ from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
 from mirror.cluster.index import PEER_PORT
 from mirror.cluster.keys import content_key, group_of
+from mirror.herd.claims import LATE_ANSWER_S
 from mirror.oci import Digest
 
 PORT = 5000
@@ -38,8 +39,9 @@ NAME = "bad"
 """Of the member."""
 CHUNK_BYTES = 64 * 1024
 POLL_S = 0.05
-TOGETHER_S = 1.0
-"""How long a death waits for the other objects to have come as far."""
+TOGETHER_S = 1.0 + LATE_ANSWER_S
+"""How long a death waits for the other objects to have come as far. The bad member answers no claim, and an agent waits
+for it if it coordinates a large layer."""
 PAUSE_S = 0.3
 """Before something breaks off, so that who asked beside the runtime is cut off with it."""
 Fault = Callable[["Asked", asyncio.StreamWriter], Awaitable[None]]
