@@ -116,6 +116,8 @@ state = "{self.directory}/state"
   {buffer}
 [plugins."io.containerd.transfer.v1.local"]
   {buffer}
+[plugins."io.containerd.nri.v1.nri"]
+  disable = true  # all nodes would bind the same socket, and of two that start together one ends
 """)
 
     async def start(self) -> None:
