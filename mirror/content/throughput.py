@@ -101,6 +101,7 @@ class ThroughputWatch:
     def __exit__(self, *exc_info: object) -> None:
         if self._watching is not None:
             self._watching.cancel()
+            self._watching = None  # its traceback leads back here, and so to the whole request
 
     async def _watch(self) -> None:
         loop = asyncio.get_running_loop()

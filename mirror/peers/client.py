@@ -161,7 +161,8 @@ class PeerResponse:
         self._keep_alive = head.keep_alive
         self._client = client
         self._connection = connection
-        self._ahead = ahead
+        self._ahead = [ahead] if ahead else []
+        self._ahead_bytes = len(ahead)
         self._left = length - len(ahead)
         self._received = connection.received() if self._left else None
         self._open = True
@@ -172,7 +173,7 @@ class PeerResponse:
         received = None if self._received is None else self._connection.received()
         if received is None or self._received is None:
             return self.length
-        return len(self._ahead) + received - self._received
+        return self._ahead_bytes + received - self._received
 
     @property
     def over(self) -> bool:
@@ -186,7 +187,7 @@ class PeerResponse:
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """What came with the head, then the rest as it comes; raises `UnavailableError` when the peer breaks off."""
         if self._ahead:
-            yield self._ahead
+            yield self._ahead.pop()  # an answer outlives its request until the cycle collector comes
         if self._left:
             async with aclosing(self._connection.body(self._left)) as pieces:
                 async for piece in pieces:
@@ -236,6 +237,8 @@ class _Head:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
             raise UnavailableError(f"its answer is not HTTP: {error}") from error
+        finally:
+            del self._parser  # a reference cycle
 
 
 async def _read_head(connection: Connection) -> tuple[_Head, bytes]:

@@ -387,10 +387,12 @@ class ZeroCopyProtocol(LimitedProtocol):
         self._mover = mover
         try:
             reason = await mover.done
-        except ClientGoneError:
+        except ClientGoneError as error:
             cycle.disconnected = True
             self.transport.abort()
-            raise
+            # The mover keeps its error. With a traceback, all of the request would wait for the cycle collector.
+            error.__traceback__ = None
+            raise ClientGoneError(str(error), mover.sent) from None
         finally:
             self._mover = None
             self._source_s = mover.source_s
