@@ -42,6 +42,7 @@ from mirror.content.platforms import HERE
 from mirror.content.source import FirstOf
 from mirror.content.threads import in_thread_or_here, started_threads
 from mirror.herd import Claims, Coordinator, Herd, Pace, SharedTags
+from mirror.herd.in_step import InStep
 from mirror.herd.watch import HerdWatch, Parts
 from mirror.live_settings import LiveSettings
 from mirror.local_api.control import control_routes
@@ -410,6 +411,8 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
 
     holdings = Provenance(store, agent.policy)
     authorization = Authorization(upstream, agent.policy, clock=time.time, key=secrets.token_bytes(32))
+    in_step = InStep(parts.of, watch.part_of, slots=settings.upload_slots, chains=partial(_chains, agent))
+    stack.push_async_callback(in_step.aclose)
     pull = Pull(
         holdings,
         peers,
@@ -422,6 +425,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         expect=herd.expect,
         holds=lambda digest: agent.node.holds(content_key(digest)),
         check=authorization.check,
+        in_step=in_step,
     )
     stack.push_async_callback(pull.aclose)
     tags = Tags(

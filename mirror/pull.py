@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -36,11 +37,12 @@ from mirror.transfers.early import EARLY_BYTES_MAX, RUNTIMES, EarlyFetches
 from mirror.transfers.single_flight import Shared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Mapping
+    from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
     from typing import Any
 
     from mirror.content.source import Content, Request, Source
     from mirror.herd import Herd
+    from mirror.herd.in_step import InStep
     from mirror.oci import Descriptor, Digest
     from mirror.peers.quarantine import Quarantine
     from mirror.stores import Holdings
@@ -61,7 +63,8 @@ class Pull:
     `verify_all`: hash also what the runtime verifies when it commits. The small objects that a manifest lists are
     fetched early for runtimes (`mirror.transfers.early`), unless this node `holds` them, or the client may not have
     them: `check` raises what it would hear. For other clients `expect` is told of them. `relayed` asks members through
-    whom a registry's object came who gave it, and whether all of them said.
+    whom a registry's object came who gave it, and whether all of them said. `in_step` says which large layers to take
+    before the runtime asks.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class Pull:
         expect: Callable[[Request, Iterable[Digest]], None] = lambda _request, _digests: None,
         holds: Callable[[Digest], bool] = lambda _digest: True,
         check: Callable[[Request], Coroutine[Any, Any, None]] | None = None,
+        in_step: InStep | None = None,
     ) -> None:
         self._store = store
         self._peers = peers
@@ -95,6 +99,7 @@ class Pull:
         self._holds = holds
         self._check = check
         self._early = EarlyFetches()
+        self._in_step = None if verify_all else in_step
 
     async def aclose(self) -> None:
         """Fetch nothing more that no client asked for."""
@@ -127,6 +132,8 @@ class Pull:
         request = self._sizes.expected(request)
         if request.kind is Kind.BLOB and request.user_agent.startswith(RUNTIMES):
             self._early.asked(request.repository, request.digest, partial(self._fetch_early, request))
+            if self._in_step is not None:
+                self._in_step.asked(request.repository, request.digest, partial(self._take_along, request))
         # What podman and its kin take they keep elsewhere, so it says nothing that this node's store does not get it.
         is_seen = not request.all_or_nothing
         from_start = request.range is None or request.range.first == 0
@@ -158,23 +165,45 @@ class Pull:
         """A manifest was given to a client, which may want what it lists."""
         if request.user_agent.startswith(RUNTIMES):
             self._early.expect(request.repository, sizes, partial(self._fetch_early, request))
+            if self._in_step is not None:
+                large = (digest for digest, size in sizes.items() if size > EARLY_BYTES_MAX and not self._holds(digest))
+                self._in_step.expect(request.repository, large)
         else:
             self._expected_by_herd(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
 
     async def _fetch_early(self, request: Request, digest: Digest) -> None:
         """Begin a transfer of a small blob, which stays for a moment though nobody reads it."""
-        if self._holds(digest):
-            return
+        if not self._holds(digest):
+            content = await self._open_unasked(await self._unasked(request, digest))
+            await content.body.aclose()
+
+    @asynccontextmanager
+    async def _take_along(self, request: Request, digest: Digest) -> AsyncGenerator[None, None]:
+        """Meanwhile a large blob comes into a transfer and stays there, if there is room for all of it."""
+        wanted = await self._unasked(request, digest)
+        async with AsyncExitStack() as stack:
+            if not self._holds(digest) and self._is_shared(wanted) and self._transfers.has_room(wanted):
+                content = await self._open_unasked(wanted)
+                stack.push_async_callback(content.body.aclose)
+                if not self._transfers.run_ahead(wanted):
+                    await stack.aclose()
+            yield
+
+    async def _unasked(self, request: Request, digest: Digest) -> Request:
+        """The request that the same client would make for another blob. Raises what it would hear if it may not."""
         wanted = replace(
             request, kind=Kind.BLOB, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
         )
         wanted = self._sizes.expected(wanted)
         if self._check is not None:
             await self._check(wanted)
+        return wanted
+
+    async def _open_unasked(self, wanted: Request) -> Content:
         content = await (self._shared if self._is_shared(wanted) else self._small)(wanted)
         if content.source != "in_flight":
             self._transfers.unread(wanted)
-        await content.body.aclose()
+        return content
 
     async def _stored(self, request: Request) -> Content | None:
         if self._beside_store.lacks(request.digest):

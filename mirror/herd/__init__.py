@@ -18,6 +18,7 @@ has gone past what others want (`mirror.transfers.spool_window`), another leads 
 names them instead (`mirror.peers.upload_slots`). So a herd forms a chain for each blob, in which each node sends it
 once, or a tree in a large zone; and these lie across each other. Who follows tells from whom its bytes come (its
 *lineage*), so that nobody follows itself. One that alone cannot reach the leader is sent to another follower.
+Neighbours in a chain take the same layers at the same time (`in_step`).
 
 **Leaving.** A follower tells its giver now and then how much it gets, and leaves one that holds back what it has while
 others give much more (`pace`).

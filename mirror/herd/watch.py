@@ -6,10 +6,12 @@ its peer face, with a MAC as for content:
 
     GET /-/herd?digest=sha256:...&registry=docker.io    its `messages.Part`, as JSON
 
-Nothing is asked while nobody looks, but by whoever was given wrong bytes: it asks those through whom they came who gave
-them (`HerdWatch.relayed`). A look asks members only, each once, `AT_ONCE` at a time, `ASKED_MAX` at most, for
-`LOOK_S` at most; and a node looks once in `TURN_S`, whoever wants it, so that it asks `ASKED_MAX` questions a second at
-most. Of members beyond that it is told who gives to them, and nothing else.
+Whoever was given wrong bytes asks those through whom they came who gave them (`HerdWatch.relayed`), and a node in a
+chain asks its neighbours (`mirror.herd.in_step`). Nothing else is asked while nobody looks.
+
+A look asks members only, each once, `AT_ONCE` at a time, `ASKED_MAX` at most, for `LOOK_S` at most; and a node looks
+once in `TURN_S`, whoever wants it, so that it asks `ASKED_MAX` questions a second at most. Of members beyond that it is
+told who gives to them, and nothing else.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ TURN_S: Final = 1.0
 class Givers(Protocol):
     """The peers, as far as watching goes."""
 
-    async def ask_part(self, holder: Holder, path: str) -> bytes:
+    async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
         """What a member answers. Raises `UnavailableError`."""
         ...
 
@@ -149,6 +151,10 @@ class HerdWatch:
                     relays = relays.union(part.relays)
         return givers, all_said and relays <= asked
 
+    async def part_of(self, name: str, registry: str, digest: Digest) -> Part | None:
+        """How one member takes part; None when it does not say, which is not held against the path to it."""
+        return await self._ask(name, _path(registry, digest), anyway=True)
+
     async def _look(self, registry: str, digest: Digest) -> dict[str, Any]:
         roster, path = self._cluster.roster(), _path(registry, digest)
         key = object_name(registry, digest).encode()
@@ -173,13 +179,13 @@ class HerdWatch:
             "unasked": unasked,
         }
 
-    async def _ask(self, name: str, path: str) -> Part | None:
+    async def _ask(self, name: str, path: str, **how: bool) -> Part | None:
         holder = self._cluster.member(name)
         if holder is None:
             return None
         try:
             async with asyncio.timeout(ANSWER_S):
-                return read_part(await self._peers.ask_part(holder, path))
+                return read_part(await self._peers.ask_part(holder, path, **how))
         except (UnavailableError, TimeoutError, ValueError):
             return None
 

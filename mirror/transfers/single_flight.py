@@ -152,6 +152,15 @@ class Transfers:
             transfer.unread()
         self._small.unread(key)
 
+    def has_room(self, request: Request) -> bool:
+        """Whether all of an object would fit into the spool now."""
+        return request.size is not None and self._spool.room_for(request.size) == request.size
+
+    def run_ahead(self, request: Request) -> bool:
+        """See `Transfer.run_ahead`; False also when the object is no transfer."""
+        transfer = self._transfers.get(_key(request))
+        return transfer is not None and transfer.run_ahead()
+
     def descriptor(self, request: Request) -> Descriptor | None:
         """What is known of an object in flight."""
         key = _key(request)

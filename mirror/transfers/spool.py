@@ -58,13 +58,18 @@ class Spool:
 
     def take(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
         """A file for an object of `size` bytes, whole or as a window; None when the spool is full."""
-        share = max(self._left // 2, WINDOW_BYTES_MIN)
-        room = size if size <= share else min(WINDOW_BYTES, share)
-        if self._files >= FILES_MAX or room > self._left:
+        room = self.room_for(size)
+        if room is None:
             return None
         self._files += 1
         self._left -= room
         return SpoolFile(self, room, digest if verify else None)
+
+    def room_for(self, size: int) -> int | None:
+        """How many bytes of an object a file would hold at a time; None when the spool is full."""
+        share = max(self._left // 2, WINDOW_BYTES_MIN)
+        room = size if size <= share else min(WINDOW_BYTES, share)
+        return None if self._files >= FILES_MAX or room > self._left else room
 
     def give_back(self, room: int) -> None:
         """A file is gone."""

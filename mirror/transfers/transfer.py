@@ -4,6 +4,7 @@ A transfer takes an object from its source into a file and gives it to any numbe
 wants, while the file grows. There is one for each (registry, digest): a registry that gives wrong bytes spoils only
 its own. Who reads is not known beforehand and may leave at any time; the transfer goes on while somebody reads, at
 most `AHEAD_BYTES_MAX` ahead of the foremost, and for `LINGER_S` after that. One that the store keeps goes on anyway.
+`run_ahead` lifts the first limit.
 
 It is never the reason that a pull fails. When it ends early (its sources are lost, the disk is full), its readers get
 an `UnavailableError` where it ended, and go on from elsewhere (`mirror.content.resuming`). Which bytes are there is
@@ -23,7 +24,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.pieces import FilePiece, GapsPiece, SocketPiece, read_piece
-from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable, worth_waking
+from mirror.content.socket_to_file import BATCH_BYTES, GATHER_S, NoRoomError, finished, readable, worth_waking
 from mirror.content.source import Content, MemoryBody
 from mirror.content.threads import NoThreadError, in_thread_or_here
 from mirror.content.verification import hashed_on_its_way
@@ -53,6 +54,10 @@ CLIENT_BYTES: Final = 2 * 1024 * 1024
 CLIENT_S: Final = 1.0
 """A client of this node gets so much at a time, or what came in this time: to be given anything costs more than the
 bytes. Nodes that follow get all at once."""
+FOLLOWED_S: Final = GATHER_S / 4
+FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes that another node waits for are gathered more briefly: a chain ends that much later at each node, for a full
+link never catches up. Beside the time that a larger object takes, this is not worth the wake-ups."""
 HELD_BACK_BYTES: Final = 64 * 1024
 """The end of an object that is hashed, which nobody gets before the hash is known to be right."""
 FIRST_BYTES_S: Final = 10.0
@@ -265,6 +270,14 @@ class Transfer:
         """Whoever opened it first did not want its bytes."""
         self._counts_as = self.content.source
 
+    def run_ahead(self) -> bool:
+        """Fetch all of it, however far behind its readers are. False when the file has no room for that."""
+        if self._window is not None:
+            return False
+        self._foremost = self.size
+        self._stirred.ring()
+        return True
+
     def join(self, reader: Reader) -> None:
         """A reader comes."""
         self._readers.add(reader)
@@ -437,7 +450,7 @@ class Transfer:
             try:
                 if not full:
                     enough = worth_waking(self.written, self.size - self.written)
-                    await readable(piece.socket, min(wanted, enough), piece.silence_s)
+                    await readable(piece.socket, min(wanted, enough), piece.silence_s, self._gather_s())
                 length = await finished(self._file.write_from(piece.socket, wanted))
             except (NoRoomError, NoThreadError) as error:
                 raise UnavailableError(f"nothing more can be written: {error}") from None
@@ -454,6 +467,10 @@ class Transfer:
             piece.sent += length
             self._fetched += length
             self._grow()
+
+    def _gather_s(self) -> float:
+        is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
+        return FOLLOWED_S if is_followed and self.size <= FOLLOWED_BYTES_MAX else GATHER_S
 
     def _grow(self) -> None:
         if self.descriptor < 0:
@@ -496,7 +513,7 @@ class TransferBody(_ReaderBody):
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool) -> None:
         super().__init__(transfer, positions)
         self._start = positions.start
-        self._gathers = gathers
+        self.gathers = gathers
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes as the file grows; raises `UnavailableError` where it ends, `LeftBehindError` in a hole."""
@@ -504,7 +521,7 @@ class TransferBody(_ReaderBody):
         if transfer.readable <= self.position:
             yield b""  # lets the head go out, for which a runtime has less patience
         while self.position < self._stop:
-            if self._gathers and self.position > self._start:
+            if self.gathers and self.position > self._start:
                 await self._gather()
             await transfer.reach(self.position)
             self._check_kept()

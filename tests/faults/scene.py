@@ -52,11 +52,13 @@ class Registry:
         self.objects[path] = data
         return path
 
-    def put_image(self, layer: str) -> str:
-        """A manifest that lists a blob, so that whoever gets it knows its size; its path."""
-        size = len(self.objects[layer])
-        listed = {"mediaType": OCTET_STREAM, "digest": layer.removeprefix("blobs/"), "size": size}
-        data = json.dumps({"mediaType": OCI_MANIFEST, "config": listed, "layers": [listed]}).encode()
+    def put_image(self, *layers: str) -> str:
+        """A manifest that lists blobs, so that whoever gets it knows their sizes; its path."""
+        listed = [
+            {"mediaType": OCTET_STREAM, "digest": layer.removeprefix("blobs/"), "size": len(self.objects[layer])}
+            for layer in layers
+        ]
+        data = json.dumps({"mediaType": OCI_MANIFEST, "config": listed[0], "layers": listed}).encode()
         path = f"manifests/sha256:{hashlib.sha256(data).hexdigest()}"
         self.objects[path] = data
         return path
@@ -109,11 +111,18 @@ class Answer:
 
 
 async def ask(
-    port: int, path: str, part: tuple[int, int | None] = (0, None), read_bytes: int | None = None, begun=lambda: None
+    port: int,
+    path: str,
+    part: tuple[int, int | None] = (0, None),
+    read_bytes: int | None = None,
+    begun=lambda: None,
+    *,
+    client: str = "",
 ) -> Answer:
     """Ask for an object, or a part of it; `read_bytes`: hang up after so many. `begun` is told of the head."""
     reader, writer = await asyncio.open_connection(HOST, port)
     wanted = f"Range: bytes={part[0]}-{'' if part[1] is None else part[1] - 1}\r\n" if part != (0, None) else ""
+    wanted += f"User-Agent: {client}\r\n" if client else ""
     line = f"GET /v2/{REPOSITORY}/{path}?ns={NAME} HTTP/1.1"
     writer.write(f"{line}\r\nHost: 127.0.0.1:{port}\r\n{wanted}\r\n".encode())
     body = bytearray()
