@@ -2,7 +2,8 @@
 
 containerd 2 downloads three layers at a time, and each node's picks other ones. A node that comes late for a layer has
 to get it from one whose link is busy with the next, and all behind it wait. So an agent also takes a layer that its
-runtime has not asked for yet, if a node next to it is taking that one now. A node that pulls alone takes nothing more.
+runtime has skipped, if a node next to it is taking that one now. A node that pulls alone takes nothing more. Nor does
+one whose runtime asks in order: it is only behind, and one more layer would hold up all that follow it.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ if TYPE_CHECKING:
 PAUSES_S: Final = (0.2, 0.3, 0.6)
 """Before each look at the neighbours, when the runtime has asked for a layer. Theirs choose at about the same time."""
 LAYERS_MAX: Final = 2
+"""So many layers are asked about in a look, and taken of an image: the orders differ at the beginning."""
 NEIGHBOURS_MAX: Final = 2
-"""A look asks so many nodes about so many layers."""
 KEEP_S: Final = 1.0
 """How often it is checked whether the runtime may still ask for a layer that was taken for it."""
 IMAGES_MAX: Final = 256
@@ -38,10 +39,17 @@ IMAGES_MAX: Final = 256
 @dataclass(slots=True)
 class _Image:
     registry: str
-    left: dict[Digest, None]  # neither asked for nor taken, in the manifest's order
+    left: dict[Digest, int]  # neither asked for nor taken, with their places in the manifest
+    reached: int = 0
+    takes_left: int = LAYERS_MAX
     asked: set[Digest] = field(default_factory=set)
     taken: set[Digest] = field(default_factory=set)
     looking: asyncio.Task[None] | None = None
+
+    def skipped(self) -> list[Digest]:
+        """The first layers that lie before one that was asked for."""
+        first = islice(self.left.items(), LAYERS_MAX if self.takes_left else 0)
+        return [digest for digest, place in first if place < self.reached]
 
 
 class InStep:
@@ -68,7 +76,7 @@ class InStep:
 
     def expect(self, repository: Repository, layers: Iterable[Digest]) -> None:
         """A runtime got a manifest with these large layers, which this node lacks."""
-        self._images[repository] = _Image(repository.registry, dict.fromkeys(layers))
+        self._images[repository] = _Image(repository.registry, {digest: place for place, digest in enumerate(layers)})
         self._images.move_to_end(repository)
         if len(self._images) > IMAGES_MAX:
             self._images.popitem(last=False)
@@ -78,12 +86,12 @@ class InStep:
         image = self._images.get(repository)
         if image is None or not (digest in image.left or digest in image.taken):
             return
-        image.left.pop(digest, None)
+        image.reached = max(image.reached, image.left.pop(digest, 0))
         image.taken.discard(digest)
         image.asked.add(digest)
         if image.looking is not None:
             image.looking.cancel()
-        image.looking = self._spawn(self._look(image, take)) if image.left and self._chains() else None
+        image.looking = self._spawn(self._look(image, take)) if image.skipped() and self._chains() else None
 
     async def aclose(self) -> None:
         """Take nothing more, and let go of what was taken."""
@@ -97,12 +105,13 @@ class InStep:
             coming = self._coming(image, image.asked | image.taken)
             if len(coming) < self._slots and (digest := await self._find_taken(image, _neighbours(coming))):
                 del image.left[digest]
+                image.takes_left -= 1
                 image.taken.add(digest)
                 self._spawn(self._keep(image, digest, take))
 
     async def _find_taken(self, image: _Image, neighbours: list[str]) -> Digest | None:
-        """The first layer that one of them takes, of those that the runtime will ask for next."""
-        for digest in list(islice(image.left, LAYERS_MAX)):
+        """The first skipped layer that one of them takes."""
+        for digest in image.skipped():
             parts = await asyncio.gather(*(self._part_of(name, image.registry, digest) for name in neighbours))
             if any(part is not None and part.taking for part in parts):
                 return digest

@@ -176,7 +176,7 @@ async def chained(*, old: int) -> None:
 async def in_step(*, disk_full: bool = False) -> None:
     """A node's runtime asks late for a layer that its neighbour takes, and never for one that nobody takes."""
     async with roll_out(2, chain_max=CHAIN_MAX) as (here, (_, first, second)):
-        both, unwanted, late = paths = [here.put(SIZE) for _ in range(3)]
+        unwanted, late, both = paths = [here.put(SIZE) for _ in range(3)]
         here.registry.pause_s = 2 * REGISTRY_PAUSE_S
 
         async def pull(agent, path, begun=lambda: None):

@@ -78,6 +78,18 @@ async def test_it_is_let_go_when_the_pull_ends_without_it(node):
     assert not node.kept
 
 
+async def test_a_runtime_that_asks_in_order_gets_no_more_than_that(node):
+    node.next_door = set(range(8))
+    await node.asks(0, 1, 2)
+    assert not node.questions
+
+
+async def test_few_layers_of_an_image_are_taken(node):
+    node.next_door = set(range(8))
+    await node.asks(7)
+    assert node.kept == set(range(LAYERS_MAX))
+
+
 async def test_no_more_layers_come_than_a_node_can_pass_on(node):
     node.next_door = set(range(8))
     await node.asks(1, 2, 7)
@@ -87,15 +99,15 @@ async def test_no_more_layers_come_than_a_node_can_pass_on(node):
 @pytest.mark.parametrize("next_door", [set(), {6}, None])
 async def test_neighbours_that_take_nothing_near_or_are_silent_cost_few_questions(node, next_door):
     node.next_door = next_door
-    await node.asks(0, 1, 2)
+    await node.asks(0, 1, 7)
     assert not node.kept
-    assert node.questions == list(range(3, 3 + LAYERS_MAX)) * 3
+    assert node.questions == list(range(2, 2 + LAYERS_MAX)) * 3
 
 
 @pytest.mark.parametrize(("giver", "chains"), [("", True), ("alice", False)])
 async def test_nobody_is_asked_by_a_node_that_is_alone_or_in_a_large_zone(node, giver, chains):
     node.giver, node.chains, node.next_door = giver, chains, {1}
-    await node.asks(0)
+    await node.asks(7)
     assert not node.questions
     assert not node.kept
 
@@ -103,7 +115,7 @@ async def test_nobody_is_asked_by_a_node_that_is_alone_or_in_a_large_zone(node, 
 @pytest.mark.parametrize("error", [UnavailableError("nobody gives it"), OSError("no descriptor is left")])
 async def test_a_layer_that_cannot_be_had_is_left_to_the_runtime(node, error):
     node.next_door, node.error = {1}, error
-    await node.asks(0)
+    await node.asks(7)
     node.error = None
     await node.asks(2)
     assert node.questions.count(1) == 1
