@@ -76,6 +76,7 @@ class ThroughputWatch:
         self._came = 0  # in chunks
         self._taken = 0
         self._watching: asyncio.Task[None] | None = None
+        self._is_over = False
 
     def comes(self, piece: Piece) -> None:
         """A piece is about to be given to the reader."""
@@ -92,13 +93,14 @@ class ThroughputWatch:
             self._start()
 
     def _start(self) -> None:
-        if self._watching is None:
+        if self._watching is None and not self._is_over:
             self._watching = asyncio.create_task(self._watch())
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, *exc_info: object) -> None:
+        self._is_over = True
         if self._watching is not None:
             self._watching.cancel()
             self._watching = None  # its traceback leads back here, and so to the whole request
