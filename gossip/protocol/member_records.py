@@ -215,7 +215,12 @@ class Encounters:
     def _correct(self, to: Member, record: Member, now: float) -> None:
         """Tell a member that a higher record of it exists; one that is DOWN may be of another half of the cluster."""
         other = self._membership.others[record.name]
-        if now < other.corrected_at + CORRECTION_S:
+        # What went to its former address or key did not arrive, and must not hold back what would.
+        if (to.endpoints, to.server_key) != (record.endpoints, record.server_key):
+            if now < other.corrected_elsewhere_at + CORRECTION_S:
+                return
+            other.corrected_elsewhere_at = now
+        elif now < other.corrected_at + CORRECTION_S:
             return
         other.corrected_at = now
         self.sends.append((to, Members((Claim(record, self._detector.accuser(record)),))))

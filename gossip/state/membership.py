@@ -166,6 +166,8 @@ class Other:
     corrected_at: float = -inf
     denials: int = 0
     denied_at: float = -inf
+    corrected_elsewhere_at: float = -inf
+    """As `corrected_at`, at another address or key than that of its record."""
 
 
 class Membership:

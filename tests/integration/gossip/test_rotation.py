@@ -32,6 +32,7 @@ class Rolling:
 
     def __init__(self, settings: list[Config]) -> None:
         self._settings = settings
+        self._started = AsyncExitStack()
         self._joined: dict[str, tuple[Node, AsyncExitStack]] = {}
 
     @asynccontextmanager
@@ -40,11 +41,12 @@ class Rolling:
         self._joined = {config.name: await self._enter(config, secret) for config in self._settings}
         await until(self._all_met, MEET_S)
         watcher = asyncio.create_task(self._watch())
-        yield
-        assert not watcher.done(), watcher
-        watcher.cancel()
-        for _, stack in self._joined.values():
-            await stack.aclose()
+        try:
+            yield
+            assert not watcher.done(), watcher
+        finally:
+            watcher.cancel()
+            await self._started.aclose()
 
     async def restart_all_with(self, secret: ClusterSecret) -> None:
         """Restart the nodes one after another, each when the one before is among the others again."""
@@ -57,7 +59,7 @@ class Rolling:
             self._joined[config.name] = (node, stack)
 
     async def _enter(self, config: Config, secret: ClusterSecret) -> tuple[Node, AsyncExitStack]:
-        stack = AsyncExitStack()
+        stack = await self._started.enter_async_context(AsyncExitStack())
         node = Node(replace(config, secret=secret))
         node.add(config.name.encode())
         await stack.enter_async_context(node)

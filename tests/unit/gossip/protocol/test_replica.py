@@ -580,6 +580,19 @@ def test_who_speaks_with_an_old_epoch_is_corrected_once_a_second_and_not_heard()
     assert replica.counters.dropped["stale_epoch"] == 3
 
 
+@pytest.mark.parametrize("former", [{"address": "192.0.2.99"}, {"server_key": bytes(32)}])
+def test_a_correction_to_a_former_address_or_key_does_not_hold_back_one_that_arrives(former) -> None:
+    replica, his = knowing_ben()
+    say(replica, Members((Claim(replace(BEN, epoch=Epoch(2, 1), **former)),)), 0.1)
+
+    def corrected(message, now):
+        return [each.to for each in say(replica, message, now) if isinstance(each, Send)]
+
+    assert [each.epoch for each in corrected(Members(()), 0.2)] == [Epoch(2, 1)]
+    assert corrected(heartbeat(his), 0.3) == [BEN]
+    assert corrected(heartbeat(his), 0.4) == corrected(Members(()), 0.5) == []
+
+
 def test_its_own_words_from_a_seed_that_is_itself_mean_nothing() -> None:
     replica = started()
     sender, join = replica.join()
