@@ -210,7 +210,9 @@ async def test_a_machine_that_slept_for_days_forgets_what_it_knew_and_joins_anew
             return clock(clock_id) + node.config.forget_s
 
         monkeypatch.setattr(time, "clock_gettime", slept)
-        await until(lambda: names(node, b"key") == [])
+        async with asyncio.timeout(WAIT_S):
+            while names(node, b"key"):
+                await asyncio.sleep(0)  # it may know the key again a few turns later
         assert set(asked) == {time.CLOCK_BOOTTIME}, "the clock that goes on while the machine sleeps"
         await until(lambda: names(node, b"key") == ["node1"])
 
