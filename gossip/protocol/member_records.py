@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Message, Sender
 
 CORRECTION_S: Final = 1.0
-"""A member is told at most once in this time that a higher record of it exists."""
+"""A member is told at most once in this time that a higher record of it exists, and once more if it has moved."""
 NAMESAKE_S: Final = 1.0
 """How long a node of this node's name has to answer, if it runs."""
 FORGOTTEN_MAX: Final = 250
