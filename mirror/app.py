@@ -116,7 +116,7 @@ from mirror.swarm.taking import Pace as PiecePace
 from mirror.ticks import to_tick
 from mirror.transfers.single_flight import InFlight, Transfers
 from mirror.transfers.spool import Spool
-from mirror.upstream.when_asked import UpstreamWhenAsked
+from mirror.upstream.source import Upstream
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
@@ -304,7 +304,7 @@ class Sources:
     admission: Admission
     holdings: Provenance
     peers: Peers
-    upstream: UpstreamWhenAsked
+    upstream: Upstream
     transfers: Transfers
     index: TrustedIndex
     ranking: PeerRanking
@@ -375,7 +375,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
             members=lambda: [member.name for member in agent.node.members()],
         )
     )
-    upstream = await stack.enter_async_context(UpstreamWhenAsked(agent.live.registries, metrics.fetched))
+    upstream = await stack.enter_async_context(Upstream(agent.live.registries, metrics.fetched))
     content_upstream = LastResort(upstream, peers)
     spool = Spool(settings.spool_dir, settings.spool_bytes_max)
     await asyncio.to_thread(spool.check)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -17,7 +18,7 @@ from mirror.errors import UnavailableError, without_credentials
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, InvalidReferenceError, Kind, is_manifest_type
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Sequence
 
     from mirror.content.source import Request
 
@@ -31,6 +32,30 @@ _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,12
 
 OPENED: Final = frozenset({200, 206, 416})
 """The answers to a GET that say something of the object: its bytes, some of them, or that it ends before the range."""
+
+
+class Headers(Mapping[str, str]):
+    """The headers of an answer, by their names in any case. Of several with one name the first counts."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, list[str]] = {}
+
+    def add(self, name: str, value: str) -> None:
+        """One more header."""
+        self._values.setdefault(name.lower(), []).append(value)
+
+    def getall(self, name: str, default: Sequence[str] = ()) -> Sequence[str]:
+        """The values of all headers of a name."""
+        return self._values.get(name.lower(), default)
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower()][0]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
 
 
 class Head(Protocol):

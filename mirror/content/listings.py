@@ -21,7 +21,7 @@ from mirror.oci import Digest, Repository
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from multidict import MultiMapping
+    from mirror.content.http_response import Headers
 
 LISTING_BYTES_MAX: Final = 32 * 1024 * 1024
 """One page. Some registries give all tags on one, however many are asked for: this is enough for half a million."""
@@ -67,7 +67,7 @@ class Listing:
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def read(cls, headers: MultiMapping[str], body: bytes) -> Listing:
+    def read(cls, headers: Headers, body: bytes) -> Listing:
         """Read an answer. What does not parse is as good as left out."""
         return cls(
             headers.get("Content-Type", "application/json"),

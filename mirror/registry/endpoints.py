@@ -246,7 +246,7 @@ def _without_content(status: int, descriptor: Descriptor, length: int | None) ->
 
 
 def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Response:
-    """An answer of a registry, with its headers byte for byte: aiohttp reads them as UTF-8, and keeps what is not.
+    """An answer of a registry, with its headers byte for byte: they were read as UTF-8, and what is not was kept.
 
     Only control characters are left out, which some servers send and no server may (RFC 9110 section 5.5).
     """

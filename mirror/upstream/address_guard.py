@@ -21,8 +21,6 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from aiohttp.abc import AbstractResolver
-
 from mirror.upstream.names import Names
 
 if TYPE_CHECKING:
@@ -71,37 +69,39 @@ def is_refused(text: str) -> bool:
 
 
 class AddressGuard:
-    """Both ends of connecting, for aiohttp: `resolver` looks names up, `open_socket` decides on what they mean.
+    """Both ends of connecting: `resolver` looks names up, `open_socket` decides on what they mean.
 
-    `configured` gives the URLs that the operator set, at each decision anew.
+    `configured` gives the URLs that the operator set, at each decision anew. It fits aiohttp too, whose middleware
+    `check_request` is.
     """
 
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:
         self._configured = configured
         self._resolved: dict[tuple[str, int], frozenset[str]] = {}
-        self.resolver: AbstractResolver = _Resolver(self._note)
+        self.resolver = _Resolver(self._note)
 
     def check_url(self, url: str) -> None:
         """Refuse an address that stands in the URL itself. Raises `OSError`."""
-        self._check_place(*_host_and_port(url))
+        self.check_place(*_host_and_port(url))
 
     async def check_request(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         """The same for each request and each redirect, as a middleware of aiohttp."""
-        self._check_place((request.url.raw_host or "").lower(), request.url.port or 0)
+        self.check_place((request.url.raw_host or "").lower(), request.url.port or 0)
         return await handler(request)
 
     def open_socket(self, info: Any) -> socket.socket:
-        """A socket to connect to what aiohttp resolved. Raises `OSError` when it is refused."""
+        """A socket to connect to what was resolved. Raises `OSError` when it is refused."""
         family, kind, protocol, _, place = info
         self._check(str(place[0]), int(place[1]))
         return socket.socket(family, kind, protocol)
 
-    def _check_place(self, host: str, port: int) -> None:
+    def check_place(self, host: str, port: int) -> None:
+        """The same for a host in lower case, and a port."""
         if (address := _address(host)) is not None:
             self._check(address, port)
 
     def _check(self, address: str, port: int) -> None:
-        address = _address(address) or address  # aiohttp passes on what stands in a URL as it is written there
+        address = _address(address) or address  # what stands in a URL comes as it is written there
         if is_refused(address) and (address, port) not in self._allowed():
             reason = f"{address} port {port} is for this node alone; configure the registry to allow it"
             raise PermissionError(errno.EACCES, reason)
@@ -124,26 +124,24 @@ class AddressGuard:
             self._resolved[place] = frozenset(_address(each) or each for each in addresses)
 
 
-class _Resolver(AbstractResolver):
-    """The names of registries, for aiohttp; what they mean is told on."""
+class _Resolver:
+    """The names of registries; what they mean is told on."""
 
     def __init__(self, note: Callable[[str, int, Iterable[str]], None]) -> None:
         self._note = note
-        self._names: Names | None = None
+        self._names = Names()
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         if host == "invalid" or host.endswith(".invalid"):
             raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
-        self._names = self._names or Names()  # it wants a running loop
         results = await self._names.look_up(host, port, family)
         self._note(host, port, [result["host"] for result in results])
         return results
 
     async def close(self) -> None:
-        if self._names is not None:
-            await self._names.close()
+        await self._names.close()
 
 
 def _carried(address: IPv4Address | IPv6Address) -> list[IPv4Address]:

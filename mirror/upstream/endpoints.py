@@ -185,7 +185,7 @@ class Registries:
         return files
 
     def context(self, endpoint: Endpoint) -> ssl.SSLContext | bool:
-        """How TLS is spoken with an endpoint, as aiohttp takes it. Raises `OSError` for files that are of no use."""
+        """How TLS is spoken with an endpoint (`connecting.Route`). Raises `OSError` for files that are of no use."""
         if not (endpoint.ca_files or endpoint.client_certificates):
             return not endpoint.skip_verify
         if endpoint not in self._contexts:

@@ -7,15 +7,14 @@ there are none, at once, until a look-up ends. A runtime has a resolver of its o
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
-
-from aiohttp.resolver import DefaultResolver
 
 if TYPE_CHECKING:
     from socket import AddressFamily
 
-    from aiohttp.abc import AbstractResolver, ResolveResult
+    from aiohttp.abc import ResolveResult
 
 ANSWER_S_MAX: Final = 0.5
 """How long a name server may take. More finds slow ones in time; it is what a pull waits where none answers."""
@@ -26,10 +25,9 @@ NAMES_MAX: Final = 1024
 
 
 class Names:
-    """The names that were asked for, each with a port. It wants a running loop."""
+    """The names that were asked for, each with a port."""
 
     def __init__(self) -> None:
-        self._resolver = DefaultResolver()
         self._names: OrderedDict[tuple[str, int, AddressFamily], _Name] = OrderedDict()
 
     async def look_up(self, host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
@@ -39,13 +37,24 @@ class Names:
         self._names.move_to_end(key)
         if len(self._names) > NAMES_MAX:
             self._names.popitem(last=False)[1].close()
-        return await name.look_up(self._resolver, *key)
+        return await name.look_up(*key)
 
     async def close(self) -> None:
         """Look up nothing more."""
         for name in self._names.values():
             name.close()
-        await self._resolver.close()
+
+
+async def resolve(host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
+    """Ask the system. Raises `OSError`."""
+    found = await asyncio.get_running_loop().getaddrinfo(
+        host, port, family=family, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
+    )
+    flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+    return [
+        {"hostname": host, "host": str(place[0]), "port": port, "family": kind, "proto": protocol, "flags": flags}
+        for kind, _, protocol, _, place in found
+    ]
 
 
 class _Name:
@@ -57,14 +66,12 @@ class _Name:
         self._is_silent = False
         self._asking: asyncio.Task[list[ResolveResult]] | None = None
 
-    async def look_up(
-        self, resolver: AbstractResolver, host: str, port: int, family: AddressFamily
-    ) -> list[ResolveResult]:
+    async def look_up(self, host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
         if asyncio.get_running_loop().time() - self._known_at < FRESH_S:
             return self._addresses
         asking = self._asking
         if asking is None:
-            asking = self._asking = asyncio.create_task(resolver.resolve(host, port, family))
+            asking = self._asking = asyncio.create_task(resolve(host, port, family))
             asking.add_done_callback(self._answered)
         await asyncio.wait({asking}, timeout=0 if self._is_silent else ANSWER_S_MAX)
         if asking.done():

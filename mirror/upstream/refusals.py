@@ -11,13 +11,13 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.aiohttp_response import CLIENT_ERRORS, read_body
+from mirror.content.streamed_body import read_whole
 from mirror.errors import OverQuotaError, RefusedError, UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    import aiohttp
+    from mirror.upstream.connection import Response
 
 RETRY_S: Final = 1.5
 """How long a registry that is out of order is left alone, unless it says how long. Clients wait for it for some
@@ -31,9 +31,7 @@ REFUSAL_BYTES_MAX: Final = 64 * 1024
 RELAYED_HEADERS: Final = ("WWW-Authenticate", "Content-Type", "Docker-Distribution-Api-Version", "Retry-After")
 
 
-async def read_failure(
-    registry: str, response: aiohttp.ClientResponse, read_s_max: float
-) -> RefusedError | UnavailableError:
+async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:
     """What an answer without content means. Closes the response.
 
     Of a refusal the status and the challenge count: a body that breaks off or is too large is left out.
@@ -48,9 +46,9 @@ async def read_failure(
             status = 405
         if not 400 <= status < 500:
             return UnavailableError(f"{registry} answered {status}", RETRY_S)
-        with suppress(*CLIENT_ERRORS):
+        with suppress(OSError, ValueError):
             async with asyncio.timeout(read_s_max):
-                body = await read_body(response, REFUSAL_BYTES_MAX)
+                body = await read_whole(response, REFUSAL_BYTES_MAX)
     finally:
         response.close()
     headers = tuple((name, value) for name in RELAYED_HEADERS for value in response.headers.getall(name, ()))

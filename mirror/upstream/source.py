@@ -2,8 +2,8 @@
 
 The agent holds none itself. A challenge (401 with WWW-Authenticate) goes back to the client unchanged, so that it
 authenticates to the registry's own token server and comes back with the header that is passed on here. Redirects are
-followed byte for byte, since links to storage are signed; the header is dropped when one leads to another host (aiohttp
-does so at every change of origin). Neither a name nor a redirect leads to what only this node should reach
+followed byte for byte, since links to storage are signed; the header is dropped when one leads to another origin
+(`mirror.upstream.client`). Neither a name nor a redirect leads to what only this node should reach
 (`mirror.upstream.address_guard`). Other mirrors that are set for a registry are asked before it, without the header:
 but where the runtime's own files led it to one that wants a login, it logs in there (`mirror.upstream.logins`).
 
@@ -22,11 +22,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 from urllib.parse import urlencode
 
-import aiohttp
-from multidict import CIMultiDict
-from yarl import URL
-
-from mirror.content.aiohttp_response import CLIENT_ERRORS, open_response, read_body, timeout
 from mirror.content.http_response import (
     OPENED,
     decode,
@@ -39,11 +34,13 @@ from mirror.content.http_response import (
 )
 from mirror.content.listings import LISTING_BYTES_MAX, Listing
 from mirror.content.source import MemoryBody, ObservedBody
+from mirror.content.streamed_body import open_streamed, read_whole
 from mirror.content.verification import open_verified, read_manifest_type
 from mirror.errors import CorruptError, RefusedError, SourceError, UnavailableError, UnusableError
 from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Descriptor, Digest, Kind
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import is_basic, read_token
+from mirror.upstream.client import Client, without
 from mirror.upstream.condition import Condition
 from mirror.upstream.endpoints import Endpoint
 from mirror.upstream.logins import Logins
@@ -53,11 +50,10 @@ from mirror.upstream.refusals import read_failure
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
 
-    from aiohttp import ClientHandlerType
-
     from mirror.content.listings import ListingRequest
     from mirror.content.source import Body, Content, Request
     from mirror.upstream.challenge import Challenge
+    from mirror.upstream.connection import Response
     from mirror.upstream.endpoints import Registries
 
 T = TypeVar("T")
@@ -68,10 +64,6 @@ find out that the registry is silent."""
 READ_TIMEOUT_S: Final = 24.0
 """The longest silence before the first bytes of an answer's body: a little less than a client waits for its answer
 (`mirror.registry.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
-REDIRECTS_MAX: Final = 5
-HEADER_BYTES_MAX: Final = 128 * 1024
-"""One header of an answer: some links to storage, and policies for browsers, are longer than is usual."""
-HEADERS_MAX: Final = 1000
 BODY_S_MAX: Final = 10.0
 """How long the body of an answer may take that is no object."""
 TOKEN_BYTES_MAX: Final = 64 * 1024
@@ -83,6 +75,7 @@ GREETING_S_MAX: Final = 4.0
 """How long a registry may take to say whether it wants to know who asks."""
 
 FIRST_BYTE: Final = ByteRange(0, 0)
+_USUAL: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encoding", "identity"))
 
 
 class Attesting(Protocol):
@@ -107,39 +100,23 @@ class Upstream:
         self,
         registries: Registries,
         fetched: Callable[[str, int], None] = lambda _registry, _size: None,
-        condition: Condition | None = None,
     ) -> None:
         self._registries = registries
         self._fetched = fetched
-        self._condition = condition or Condition(time.monotonic)
+        self.condition = Condition(time.monotonic)
         self._proxies = Proxies()
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
-        self._session: aiohttp.ClientSession | None = None
+        self._client: Client | None = None
         self._logins = Logins()
 
     async def __aenter__(self) -> Upstream:
         self._proxies = Proxies.read(os.environ)
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(
-                limit=0,
-                use_dns_cache=False,  # the resolver remembers
-                resolver=self._guard.resolver,
-                socket_factory=self._guard.open_socket,
-            ),
-            timeout=timeout(CONNECT_TIMEOUT_S, READ_TIMEOUT_S),
-            auto_decompress=False,
-            requote_redirect_url=False,
-            max_line_size=HEADER_BYTES_MAX,
-            max_field_size=HEADER_BYTES_MAX,
-            max_headers=HEADERS_MAX,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            headers={"User-Agent": "skvaller", "Accept-Encoding": "identity"},
-        )
+        self._client = Client(self._guard, self._proxies, connect_s=CONNECT_TIMEOUT_S, silence_s=READ_TIMEOUT_S)
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        assert self._session is not None
-        await self._session.close()
+        assert self._client is not None
+        await self._client.aclose()
         await self._guard.resolver.close()
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -166,7 +143,7 @@ class Upstream:
         if isinstance(content.body, MemoryBody):  # all came, and those behind treat it as what is in memory
             self._fetched(registry, len(content.body.data))
         else:
-            content.body = _CountedBody(content.body, self._fetched, self._condition, registry)
+            content.body = _CountedBody(content.body, self._fetched, self.condition, registry)
         return content
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
@@ -266,7 +243,7 @@ class Upstream:
     async def _open(self, endpoint: Endpoint, request: Request) -> Content:
         async def open_part(part: Request) -> Content:
             async with asyncio.timeout(self._answer_s_max(endpoint, request)):
-                return await open_response(part, await self._ask("GET", endpoint, part), "upstream")
+                return await open_streamed(part, await self._ask("GET", endpoint, part), "upstream")
 
         return await open_verified(open_part, request)
 
@@ -285,7 +262,7 @@ class Upstream:
                 ):
                     raise
             else:
-                response.release()
+                response.close()
                 if descriptor := read_descriptor(request, response):
                     return descriptor
             return await describe(endpoint, request)
@@ -313,7 +290,7 @@ class Upstream:
     def _answer_s_max(self, endpoint: Endpoint, request: Request) -> float | None:
         return None if endpoint == self._itself(request.repository.registry) else MIRROR_S_MAX
 
-    async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> aiohttp.ClientResponse:
+    async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
         """An answer of `OPENED`; raises `RefusedError` or `UnavailableError` otherwise."""
         registry = request.repository.registry
         path = f"/v2/{request.repository.name}/{request.kind.value}/{request.reference}"
@@ -323,42 +300,33 @@ class Upstream:
         itself = endpoint == self._itself(registry)
         if response.status in OPENED:
             if itself:
-                self._condition.gives(registry)
+                self.condition.gives(registry)
             return response
         failure = await read_failure(registry, response, READ_TIMEOUT_S)
         if itself and isinstance(failure, UnavailableError):
-            failure.retry_s = self._condition.refuses(registry, failure.retry_s)
+            failure.retry_s = self.condition.refuses(registry, failure.retry_s)
         raise failure
 
     async def _send(
         self, method: str, registry: str, endpoint: Endpoint, path: str, headers: Mapping[str, str]
-    ) -> aiohttp.ClientResponse:
-        assert self._session is not None, "an upstream is used inside `async with`"
+    ) -> Response:
+        assert self._client is not None, "an upstream is used inside `async with`"
         if not endpoint.gives:
             raise _not_allowed(registry)
         try:
-            together = CIMultiDict(endpoint.headers)
-            together.update(headers)  # in the place of those of the same name
-            response = await self._session.request(
+            fields = list(headers.items())
+            response = await self._client.request(
                 method,
-                URL(endpoint.address(path), encoded=True),
-                headers=together,
-                max_redirects=REDIRECTS_MAX,
-                allow_redirects=True,
-                ssl=self._registries.context(endpoint),
-                middlewares=(self._guard.check_request, _keeping_headers(endpoint), self._choose_proxy),
+                endpoint.address(path),
+                [*fields, *without(_USUAL, [*fields, *endpoint.headers])],
+                private=endpoint.headers,
+                tls=self._registries.context(endpoint),
             )
-        except CLIENT_ERRORS as error:
-            self._condition.silent(registry, reason(error))
+        except (OSError, ValueError) as error:
+            self.condition.silent(registry, reason(error))
             raise UnavailableError(f"{registry} does not answer: {reason(error)}") from error
-        self._condition.answered(registry)
+        self.condition.answered(registry)
         return response
-
-    async def _choose_proxy(self, request: aiohttp.ClientRequest, handler: ClientHandlerType) -> aiohttp.ClientResponse:
-        """Ask through the proxy that the environment has for this URL, be it a redirect's: a middleware of aiohttp."""
-        if proxy := self._proxies.find(str(request.url)):
-            request.update_proxy(URL(proxy), None, None)
-        return await handler(request)
 
 
 def _not_allowed(registry: str) -> UnavailableError:
@@ -381,19 +349,6 @@ def _challenge_relayed() -> Iterator[None]:
         raise wanted.refusal from None
 
 
-def _keeping_headers(endpoint: Endpoint) -> aiohttp.ClientMiddlewareType:
-    """Leaves out what an operator configured for an endpoint where a redirect leads elsewhere."""
-    home = URL(endpoint.url).origin()
-
-    async def middleware(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-        if request.url.origin() not in {home, home.with_scheme("https")}:
-            for name, _ in endpoint.headers:
-                request.headers.popall(name, None)
-        return await handler(request)
-
-    return middleware
-
-
 class _CountedBody(ObservedBody):
     def __init__(self, body: Body, fetched: Callable[[str, int], None], condition: Condition, registry: str) -> None:
         super().__init__(body)
@@ -414,12 +369,12 @@ class _CountedBody(ObservedBody):
         await super().aclose()
 
 
-async def _read(response: aiohttp.ClientResponse, bytes_max: int, server: str) -> bytes:
+async def _read(response: Response, bytes_max: int, server: str) -> bytes:
     """The whole body of an answer that is no object, decoded. Raises `UnavailableError`; closes the response."""
     try:
         async with asyncio.timeout(BODY_S_MAX):
-            return decode(await read_body(response, bytes_max), read_encoding(response), bytes_max)
-    except CLIENT_ERRORS as error:
+            return decode(await read_whole(response, bytes_max), read_encoding(response), bytes_max)
+    except (OSError, ValueError) as error:
         raise UnavailableError(f"{server} broke off: {reason(error)}") from error
     finally:
         response.close()

@@ -108,3 +108,15 @@ print(b"skvaller_build_info" in mirror.app.Metrics().render())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == ["", "True"]
+
+
+def test_an_agent_loads_what_it_may_never_need_only_when_it_does() -> None:
+    """As it starts, with either store: on little CPU each tenth of a second of loading takes seconds."""
+    code = """
+import sys, mirror.cli, mirror.app, mirror.stores.containerd, mirror.stores.oci_layout
+mirror.cli.make_parser(agent_only=True)
+print(*({name.partition(".")[0] for name in sys.modules} & {"aiohttp", "grpc", "google", "rich", "cryptography"}))
+print(*sorted(name for name in sys.modules if name.startswith(("mirror.commands.", "mirror.demo", "mirror.doctor"))))
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == ["", "mirror.commands.loading mirror.commands.parser mirror.commands.serve"]

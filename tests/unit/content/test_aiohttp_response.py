@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 import trustme
 
-from mirror.content import aiohttp_response
+from mirror.content import streamed_body
 from mirror.content.aiohttp_response import open_response
 from mirror.content.source import Request, read_chunks
 from mirror.content.trace import RequestTrace
@@ -46,7 +46,7 @@ async def drip_in_chunks(reader: asyncio.StreamReader, writer: asyncio.StreamWri
 async def test_the_end_of_a_body_whose_length_is_not_told_is_seen_when_it_comes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(aiohttp_response, "gathering", lambda *_: pytest.fail("it waits for more"))
+    monkeypatch.setattr(streamed_body, "gathering", lambda *_: pytest.fail("it waits for more"))
     server = await asyncio.start_server(drip_in_chunks, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server, aiohttp.ClientSession() as session:

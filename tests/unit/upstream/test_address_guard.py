@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Address, ip_address
 
 import pytest
-from aiohttp.resolver import DefaultResolver
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -85,13 +84,13 @@ def test_nat64_of_a_site_leads_where_the_address_that_it_carries_does(bits: int,
 async def resolving(monkeypatch: pytest.MonkeyPatch, names: dict[str, str]) -> AsyncGenerator[None]:
     """DNS says what it is told to."""
 
-    async def resolve(_: object, host: str, port: int = 0, family: int = 0) -> list[dict[str, object]]:
+    async def resolve(host: str, port: int = 0, family: int = 0) -> list[dict[str, object]]:
         if host not in names:
             raise OSError(f"no {host}")
         kind = socket.AF_INET6 if ":" in names[host] else socket.AF_INET
         return [{"hostname": host, "host": names[host], "port": port, "family": kind, "proto": 0, "flags": 0}]
 
-    monkeypatch.setattr(DefaultResolver, "resolve", resolve)
+    monkeypatch.setattr("mirror.upstream.names.resolve", resolve)
     yield
 
 
@@ -128,7 +127,7 @@ async def test_names_that_never_exist_are_not_looked_up(monkeypatch: pytest.Monk
 async def test_what_is_configured_by_name_is_allowed_where_its_name_leads(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    async with scripted(SERVED) as registry, resolving(monkeypatch, {name: HOST}):
+    async with scripted(SERVED) as registry, resolving(monkeypatch, {name.lower(): HOST}):
         url = f"http://{name}:{registry.url.rpartition(':')[2]}"
         async with Upstream(Registries({"reg.example": (Endpoint(url),)})) as upstream:
             content = await upstream.open(asked_of("reg.example"))

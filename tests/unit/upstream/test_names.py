@@ -6,7 +6,6 @@ import asyncio
 import socket
 
 import pytest
-from aiohttp.resolver import DefaultResolver
 
 from mirror.upstream import names
 from mirror.upstream.names import Names
@@ -20,7 +19,7 @@ class Servers:
         self.answer = asyncio.Event()
         self.asked = 0
 
-        async def resolve(_: object, host: str, port: int, family: int) -> list[dict[str, object]]:
+        async def resolve(host: str, port: int, family: int) -> list[dict[str, object]]:
             self.asked += 1
             if self.address is None:
                 await self.answer.wait()
@@ -29,7 +28,7 @@ class Servers:
                 raise self.address
             return [{"host": self.address}]
 
-        monkeypatch.setattr(DefaultResolver, "resolve", resolve)
+        monkeypatch.setattr(names, "resolve", resolve)
 
 
 async def ask(known: Names) -> str:

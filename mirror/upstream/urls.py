@@ -1,0 +1,81 @@
+"""URLs as a client needs them: whom to connect to, and what to ask for there, byte for byte as it was written.
+
+Source: RFC 9110 sections 4.2 (http and https URIs), 4.3.1 (origin) and 10.2.2 (Location).
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from functools import lru_cache
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
+
+ORIGINS_MAX: Final = 256
+"""Origins that are remembered as they were read."""
+
+_PORTS: Final = {"http": 80, "https": 443}
+_URL: Final = re.compile(r"(https?://[^/?#]+)([^#]*)", re.IGNORECASE)
+_HOST: Final = re.compile(r"[a-z0-9._:%-]+")
+_NOT_IN_TARGET: Final = re.compile(r"[^\x21-\x7e]+")
+
+
+class Origin(NamedTuple):
+    """A server: scheme and host in lower case, an IPv6 address without brackets."""
+
+    scheme: str
+    host: str
+    port: int
+
+    @property
+    def address(self) -> str:
+        """`host:port`."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @property
+    def authority(self) -> str:
+        """The same without the scheme's usual port."""
+        return self.address.removesuffix(f":{_PORTS[self.scheme]}")
+
+    def with_tls(self) -> Origin:
+        """Where a server leads that only wants its clients to use TLS."""
+        return Origin("https", self.host, 443 if self.port == _PORTS[self.scheme] else self.port)
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.authority}"
+
+
+class Url(NamedTuple):
+    """`target` is the path with the query; `login` is the header's value for credentials in the URL, or ""."""
+
+    origin: Origin
+    target: str
+    login: str
+
+    @classmethod
+    def parse(cls, text: str) -> Url:
+        """Read an absolute URL. Only what cannot stand in a request's line is escaped. Raises ValueError."""
+        match = _URL.match(text)
+        if match is None:
+            raise ValueError(f"{text.partition(':')[0][:16]!r} does not begin an http or https URL with a host")
+        origin, login = _read_origin(match[1])
+        target = _NOT_IN_TARGET.sub(lambda part: quote(part[0], errors="surrogateescape"), match[2])
+        return cls(origin, target if target.startswith("/") else f"/{target}", login)
+
+    def join(self, location: str) -> Url:
+        """Where a redirect from here leads. Raises ValueError."""
+        return Url.parse(location if _URL.match(location) else urljoin(f"{self.origin}{self.target}", location))
+
+
+@lru_cache(ORIGINS_MAX)
+def _read_origin(text: str) -> tuple[Origin, str]:
+    parts = urlsplit(text)
+    host = parts.hostname or ""
+    host = (host if host.isascii() else host.encode("idna").decode()).lower()
+    if not _HOST.fullmatch(host) or parts.port == 0:
+        raise ValueError("a URL without a usable host and port")
+    login = ""
+    if parts.username or parts.password:
+        pair = b":".join(unquote_to_bytes(each or "") for each in (parts.username, parts.password))
+        login = f"Basic {b64encode(pair).decode()}"
+    return Origin(parts.scheme, host, parts.port or _PORTS[parts.scheme]), login

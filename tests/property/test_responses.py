@@ -1,0 +1,95 @@
+"""However an answer is framed, and cut into packets, its reader gets its body; what is no answer is an `OSError`."""
+
+import asyncio
+from contextlib import suppress
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from mirror.content.streamed_body import read_whole
+from mirror.upstream.connection import HEAD_BYTES_MAX, Connection
+
+
+class Wire:
+    """Stands for a transport: no socket cuts its bytes where it is told."""
+
+    closed = False
+
+    def write(self, _data):
+        pass
+
+    def abort(self):
+        self.closed = True
+
+    def is_closing(self):
+        return self.closed
+
+
+def receive(data, cuts=()):
+    """The status and body, and whether the connection was kept; the server closes it behind these bytes."""
+
+    async def main():
+        kept = []
+        connection, wire = Connection(kept.append, lambda _: None), Wire()
+        connection.connection_made(wire)
+        response = connection.send(b"", 1)
+        places = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
+        for start, stop in pairwise(places):
+            if not wire.closed:
+                connection.data_received(data[start:stop])
+        connection.connection_lost(None)
+        await response.begin()
+        return response.status, await read_whole(response, 10**6), bool(kept)
+
+    return asyncio.run(main())
+
+
+@st.composite
+def answers(draw):
+    """An answer, its body, and whether it tells where that ends."""
+    parts = draw(st.lists(st.binary(min_size=1, max_size=40), max_size=4))
+    body, end = b"".join(parts), draw(st.sampled_from([b"\r\n", b"\n"]))
+    framing = draw(st.sampled_from(["length", "chunks", "close"]))
+    before = draw(st.sampled_from([b"", b"HTTP/1.1 103 Early Hints\r\nContent-Type: a/b\r\n\r\n"]))
+    lines = [b"HTTP/1.1 200 OK", b"X-Odd: \xff\x01"]
+    framed = body
+    if framing == "length":
+        lines.append(b"content-LENGTH: %d" % len(body))
+    elif framing == "chunks":
+        lines.append(b"Transfer-Encoding: Chunked")
+        framed = b"".join(b"%x;a=b\r\n%b\r\n" % (len(part), part) for part in parts) + b"0\r\nX-Trailer: 1\r\n\r\n"
+    return before + end.join([*lines, b"", b""]) + framed, body, framing != "close"
+
+
+CUTS = st.lists(st.integers(0, 1000), max_size=8)
+
+
+@given(answers(), CUTS)
+def test_the_body_is_read_wherever_packets_end(answer, cuts):
+    data, body, is_framed = answer
+    assert receive(data, cuts) == (200, body, is_framed)
+
+
+@given(answers().filter(lambda answer: answer[2]), st.integers(0, 1000), CUTS)
+def test_an_answer_that_ends_early_is_never_taken_for_whole(answer, length, cuts):
+    data = answer[0]
+    with pytest.raises(ConnectionError):
+        receive(data[: length % len(data)], cuts)
+
+
+@given(answers(), st.integers(0, 1000), st.integers(0, 8), st.binary(max_size=8), CUTS)
+def test_a_damaged_answer_is_an_answer_or_an_os_error(answer, place, length, junk, cuts):
+    data = answer[0]
+    place %= len(data)
+    with suppress(OSError):
+        status, body, _ = receive(data[:place] + junk + data[place + length :], cuts)
+        assert status >= 200
+        assert len(body) < len(data)
+
+
+def test_headers_and_trailers_have_a_limit():
+    for beginning in (b"HTTP/1.1 200 OK\r\nX: ", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: "):
+        with pytest.raises(OSError, match="bytes of headers"):
+            receive(beginning + b"x" * 2 * HEAD_BYTES_MAX, range(0, 2 * HEAD_BYTES_MAX, 65536))
