@@ -34,7 +34,7 @@ from mirror.access.offline_listings import KnownLists
 from mirror.access.overview import rules_in_force
 from mirror.access.provenance import Provenance
 from mirror.access.tags import Tags
-from mirror.cluster.index import PEER_PORT, PEER_TLS, PIECES, PROTECTS, Cluster
+from mirror.cluster.index import BATCHES, PEER_PORT, PEER_TLS, PIECES, PROTECTS, Cluster
 from mirror.cluster.keys import content_key, group_of
 from mirror.cluster.refusals import Refusals
 from mirror.cluster.uses import PLATFORM
@@ -42,6 +42,7 @@ from mirror.content.platforms import HERE
 from mirror.content.source import FirstOf
 from mirror.content.threads import in_thread_or_here, started_threads
 from mirror.herd import Claims, Coordinator, Herd, Pace, SharedTags
+from mirror.herd.batches import Batches, answer_batches
 from mirror.herd.in_step import InStep
 from mirror.herd.watch import HerdWatch, Parts
 from mirror.live_settings import LiveSettings
@@ -389,9 +390,11 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     pace = Pace(transfers.ahead, time.monotonic)
     coordinator = Coordinator(cluster.alive, pace, time.monotonic)
     wishes = Wishes(time.monotonic)
-    agent.node.answer_with(answer_members(wishes, coordinator.answer))
+    agent.node.answer_with(answer_members(wishes, answer_batches(coordinator.answer)))
     paths = peers.paths
-    claims = Claims(agent.node, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable)
+    members = Batches(agent.node, cluster.takes_batches)
+    stack.push_async_callback(members.aclose)
+    claims = Claims(members, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable)
     stack.push_async_callback(claims.aclose)
     contacts, piece_pace = Contacts(settings.name, random.Random()), PiecePace()  # noqa: S311 (spreads load)
     givers = PieceTaker(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
@@ -438,7 +441,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         clock=time.time,
     )
     lists = KnownLists(upstream, authorization, cluster.cluster_tags, holdings, agent.policy, clock=time.time)
-    admission = Admission(pull, lists, tags, authorization, agent.policy)
+    admission = Admission(pull, lists, tags, authorization, agent.policy, named=pull.named)
     reach = Reach(agent.node, cluster, peers, settings.seeds)
     return Sources(
         admission,
@@ -845,7 +848,7 @@ def gossip_config(settings: Settings, seeds: tuple[str, ...], secret: ClusterSec
         | ({PEER_TLS: "1"} if settings.peer_tls else {})
         | ({OTHER_ADDRESS: settings.other_address} if settings.other_address else {})
         | ({PIECES: "1"} if settings.pieces else {})
-        | {PROTECTS: "1", PLATFORM: HERE},
+        | {PROTECTS: "1", BATCHES: "1", PLATFORM: HERE},
         seeds=seeds,
         secret=secret,
         epoch_file=settings.epoch_file,

@@ -121,19 +121,30 @@ class Pull:
             await content.body.aclose()
             return content.descriptor
 
+    def named(self, request: Request) -> None:
+        """A client was told that a tag means this manifest. A runtime that lacks it will ask for it next."""
+        if request.user_agent.startswith(RUNTIMES) and not self._holds(request.digest) and self._is_shared(request):
+            self._early.begin(partial(self._fetch_manifest_early, request), request.digest)
+
     def at_hand(self, request: Request) -> Content | None:
-        """What the store has at hand."""
-        return None if self._beside_store.lacks(request.digest) else self._store.at_hand(request)
+        """What the store has at hand, or a small blob that it lacks and that came into memory."""
+        if self._beside_store.lacks(request.digest):
+            return None
+        content = self._store.at_hand(request)
+        if content is None and request.kind is Kind.BLOB and request.range is None:
+            content = None if self._holds(request.digest) else self._transfers.at_hand(request)
+            if content is not None:
+                request.trace.note(What.ABSENT, "store")
+                self._asked(request)
+        return content
 
     async def open(self, request: Request) -> Content:
         """Open an object: from the store, or in the way that applies."""
         if (stored := find_empty_config(request) or await self._stored(request)) is not None:
             return stored
         request = self._sizes.expected(request)
-        if request.kind is Kind.BLOB and request.user_agent.startswith(RUNTIMES):
-            self._early.asked(request.repository, request.digest, partial(self._fetch_early, request))
-            if self._in_step is not None:
-                self._in_step.asked(request.repository, request.digest, partial(self._take_along, request))
+        if request.kind is Kind.BLOB:
+            self._asked(request)
         # What podman and its kin take they keep elsewhere, so it says nothing that this node's store does not get it.
         is_seen = not request.all_or_nothing
         from_start = request.range is None or request.range.first == 0
@@ -161,6 +172,13 @@ class Pull:
     def _is_shared(self, request: Request) -> bool:
         return self._store.keeps or self._herd.crowded(request)
 
+    def _asked(self, request: Request) -> None:
+        """A client asks for a blob that the store lacks."""
+        if request.user_agent.startswith(RUNTIMES):
+            self._early.asked(request.repository, request.digest, partial(self._fetch_early, request))
+            if self._in_step is not None:
+                self._in_step.asked(request.repository, request.digest, partial(self._take_along, request))
+
     def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
         """A manifest was given to a client, which may want what it lists."""
         if request.user_agent.startswith(RUNTIMES):
@@ -177,6 +195,12 @@ class Pull:
             content = await self._open_unasked(await self._unasked(request, digest))
             await content.body.aclose()
 
+    async def _fetch_manifest_early(self, request: Request, digest: Digest) -> None:
+        """The same for a manifest, and then for what it lists."""
+        wanted = await self._unasked(request, digest, Kind.MANIFEST)
+        content = await self._sizes.learn(wanted, await self._open_unasked(wanted))
+        await content.body.aclose()
+
     @asynccontextmanager
     async def _take_along(self, request: Request, digest: Digest) -> AsyncGenerator[None, None]:
         """Meanwhile a large blob comes into a transfer and stays there, if there is room for all of it."""
@@ -189,10 +213,10 @@ class Pull:
                     await stack.aclose()
             yield
 
-    async def _unasked(self, request: Request, digest: Digest) -> Request:
-        """The request that the same client would make for another blob. Raises what it would hear if it may not."""
+    async def _unasked(self, request: Request, digest: Digest, kind: Kind = Kind.BLOB) -> Request:
+        """The request that the same client would make for another object. Raises what it would hear if it may not."""
         wanted = replace(
-            request, kind=Kind.BLOB, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
+            request, kind=kind, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
         )
         wanted = self._sizes.expected(wanted)
         if self._check is not None:

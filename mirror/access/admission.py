@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 
 
 class Admission:
-    """`pull` and `lists` (a `Source` and a `Lists`) for those whom the policy lets through."""
+    """`pull` and `lists` (a `Source` and a `Lists`) for those whom the policy lets through.
+
+    `named` is told of the manifest that a client was told a tag means, unless its registry is protected.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,10 @@ class Admission:
         tags: Tags,
         authorization: Authorization,
         policy: Callable[[], Policy],
+        *,
+        named: Callable[[Request], None] = lambda _request: None,
     ) -> None:
+        self._named = named
         self._pull = pull
         self._lists = lists
         self._tags = tags
@@ -51,7 +57,10 @@ class Admission:
         """Say what is meant."""
         with self._passing(request):
             if not isinstance(request.reference, Digest):
-                return await self._tags.resolve(request)
+                descriptor = await self._tags.resolve(request)
+                if not self._policy().is_protected(request.repository.registry):
+                    self._named(request.by_digest(descriptor.digest))
+                return descriptor
             await self._authorization.check(request)
             return await self._pull.resolve(request)
 

@@ -47,6 +47,8 @@ PEER_TLS: Final = "peer_tls"
 """The attribute that tells that its peer face speaks TLS."""
 PIECES: Final = "pieces"
 """The attribute of a member that gives and takes pieces (`mirror.swarm`)."""
+BATCHES: Final = "batches"
+"""The attribute of a member that answers several questions in one (`mirror.herd.batches`)."""
 PROTECTS: Final = "protects"
 """The attribute of a member that keeps to what others protect (`mirror.cluster.protection`)."""
 
@@ -140,6 +142,11 @@ class Cluster:
     def alive(self, name: str) -> bool:
         """Whether this is a member, this node included, that is not thought to be gone."""
         return name == self._node.me.name or (self._node.member(name) is not None and not self._node.ranked_last(name))
+
+    def takes_batches(self, name: str) -> bool:
+        """Whether another member answers several questions in one."""
+        member = self._node.member(name)
+        return member is not None and BATCHES in member.attributes
 
     def hands_over(self, registry: str, protection: Protection) -> bool:
         """Whether members may give small objects of a registry to each other without a look at who asks.

@@ -34,9 +34,10 @@ or 5xx with a time to come back) is left alone by the whole cluster for that tim
 wait for that is sent to the registry by its own runtime.
 
 `messages` has what members say to each other, `leases` the coordinator's decisions, `claims` the way to ask it,
-`early_claims` what is claimed before a client asks, `leading` what a leader's lease tells of its bytes, `pace` when a
-giver is too slow, and `attempt` how one request looks for a source; `source` puts them together. `tags` asks in the
-same way what a tag means, and `watch` shows a herd to people. `messages` and `leases` are pure.
+`batches` how questions travel together, `early_claims` what is claimed before a client asks, `leading` what a leader's
+lease tells of its bytes, `pace` when a giver is too slow, and `attempt` how one request looks for a source; `source`
+puts them together. `tags` asks in the same way what a tag means, and `watch` shows a herd to people. `messages` and
+`leases` are pure.
 """
 
 from mirror.herd.claims import Claims, Coordinator

@@ -51,6 +51,9 @@ SILENT_TRIES_MAX: Final = 60
 LATE_ANSWER_S: Final = 1.5
 """How long it may take when none of them answered in that time: nodes are busy when a herd begins, and each that
 went its own way would cost one more copy."""
+DONE_LATE_S: Final = 0.25
+"""How long the end of a short lease may wait to be told, together with others. Those who claim meanwhile follow this
+node, as they would afterwards; only if it dies in that time do they wait for it, as for one that dies half-way."""
 YOUNG_S: Final = 5.0
 """How long after its start a coordinator looks first whether somebody leads already."""
 
@@ -112,12 +115,16 @@ class Claims:
         self._waits: dict[str, set[asyncio.Timeout]] = {}  # for the answers of those that may turn out to be silent
         self._tasks: set[asyncio.Task[object]] = set()
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
+        self._done: dict[tuple[Scope, str], Release] = {}  # not told yet
+        self._telling_done: asyncio.TimerHandle | None = None
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
         """What the first coordinator that answers says; when none does, twice, this node goes its own way.
 
         A `patient` claim gives the first in rank `LATE_ANSWER_S`: a second copy of a large object costs more than that.
         """
+        if (claim.scope, claim.object) in self._done:
+            self._tell_done()
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Else the claim would come first, be granted as a lease that is held, and that be released.
             await asyncio.wait([releasing])
@@ -164,6 +171,21 @@ class Claims:
 
         Of one that was never `renewed` only the coordinator knows that granted it: the first, unless that was silent.
         """
+        if release.end is End.DONE and release.small is None and not renewed:
+            self._done[release.scope, release.object] = release
+            if self._telling_done is None:
+                self._telling_done = asyncio.get_running_loop().call_later(DONE_LATE_S, self._tell_done)
+        else:
+            self._release(release, renewed=renewed)
+
+    def _tell_done(self) -> None:
+        assert self._telling_done is not None
+        self._telling_done.cancel()
+        done, self._done, self._telling_done = self._done, {}, None
+        for release in done.values():
+            self._release(release, renewed=False)
+
+    def _release(self, release: Release, *, renewed: bool) -> None:
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
         task = self._releasing[key] = self.spawn(self.tell(release, names))
@@ -189,6 +211,8 @@ class Claims:
 
     async def aclose(self) -> None:
         """Stop renewing; leases that are held are over soon."""
+        if self._telling_done is not None:
+            self._telling_done.cancel()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,7 +1,8 @@
 """Small objects are fetched before their client asks for them: it will want what its image's manifest lists.
 
 A runtime downloads few objects at a time, and each costs it the way to the registry and back. So while it takes one,
-the small ones behind it come into the transfers of this node, where it finds them.
+the small ones behind it come into the transfers of this node, where it finds them. That begins with the manifest, as
+soon as the runtime has been told what its tag means.
 
 What no client asks for in the end is little: few objects are looked at, and none behind as many large ones as keep a
 runtime busy.
@@ -23,21 +24,23 @@ if TYPE_CHECKING:
 
 EARLY_BYTES_MAX: Final = 1024 * 1024
 """Of a larger object it takes longer to send the bytes than to ask for them."""
-AHEAD: Final = 12
+AHEAD: Final = 16
 """How many objects are looked at behind the last one that was asked for."""
 AT_A_TIME: Final = 3
 """How many objects a runtime downloads at a time; behind so many large ones it comes late."""
-STAGGER_S: Final = 0.005
-"""Between the starts of two fetches. All at once would hold up the first object, which the runtime is waiting for."""
+SAME_PULL_S: Final = 2.0
+"""A manifest that comes again so soon is that of the same pull: first it was fetched early, then asked for."""
 IMAGES_MAX: Final = 256
 RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
 """How the names of clients begin that take what a manifest lists. Others may only want to look at it."""
 
 
 class Image:
-    """What an image lists, in the order in which runtimes ask for it."""
+    """What an image lists, in the order in which runtimes ask for it; `at` is when that became known."""
 
-    def __init__(self, sizes: Mapping[Digest, int]) -> None:
+    def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:
+        self.sizes = sizes
+        self.at = at
         self._objects = list(sizes.items())
         self._places = {digest: place for place, digest in enumerate(sizes, 1)}
         self._reached = 0  # how many of them lie before the last one that was asked for, with it
@@ -72,8 +75,10 @@ class EarlyFetches:
     def expect(
         self, repository: Repository, sizes: Mapping[Digest, int], fetch: Callable[[Digest], Awaitable[None]]
     ) -> None:
-        """A client got a manifest that lists these."""
-        self._images[repository] = image = Image(sizes)
+        """A client got a manifest that lists these, or is about to."""
+        image, now = self._images.get(repository), asyncio.get_running_loop().time()
+        if image is None or image.sizes != sizes or now - image.at > SAME_PULL_S:
+            self._images[repository] = image = Image(sizes, now)
         self._images.move_to_end(repository)
         if len(self._images) > IMAGES_MAX:
             self._images.popitem(last=False)
@@ -91,16 +96,19 @@ class EarlyFetches:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    def begin(self, fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
+        """Fetch one object."""
+        task = asyncio.create_task(_try(fetch, digest))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
     def _begin(self, image: Image, fetch: Callable[[Digest], Awaitable[None]]) -> None:
-        for place, digest in enumerate(image.next()):
-            task = asyncio.create_task(_try(fetch, digest, place * STAGGER_S))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+        """All at once, so that their claims travel together (`mirror.herd.batches`)."""
+        for digest in image.next():
+            self.begin(fetch, digest)
 
 
-async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest, after_s: float) -> None:
+async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
     """Whoever asks for it then hears what is wrong."""
-    if after_s:
-        await asyncio.sleep(after_s)
     with suppress(SourceError, OSError):
         await fetch(digest)

@@ -126,6 +126,10 @@ class Transfers:
         transfer = self._transfers.get(key)
         return self._small.open(key, request) if transfer is None else await transfer.open(request, verified=verified)
 
+    def at_hand(self, request: Request) -> Content | None:
+        """A small object that came whole a moment ago, and was found right."""
+        return self._small.open(_key(request), request)
+
     async def follow(self, request: Request) -> Content | None:
         """What a transfer gives that is under way or about to begin; waits for its first bytes, right or not."""
         key = _key(request)

@@ -13,7 +13,7 @@ import pytest
 from gossip import UnansweredError
 from mirror.cluster.roster import Place, Roster
 from mirror.herd import Claims, Coordinator, Pace
-from mirror.herd.claims import ANSWER_S, LATE_ANSWER_S, LATE_S_MAX, LATE_S_MIN, SILENT_S, YOUNG_S
+from mirror.herd.claims import ANSWER_S, DONE_LATE_S, LATE_ANSWER_S, LATE_S_MAX, LATE_S_MIN, SILENT_S, YOUNG_S
 from mirror.herd.leases import AGAIN_S, RENEW_S, RENEWED_S
 from mirror.herd.messages import Claim, End, Follow, Lead, Look, Question, Release, Renewal, Scope, Wait, read_question
 from mirror.peers.connection import UnreachableError
@@ -356,5 +356,20 @@ def test_of_two_leaders_that_different_coordinators_made_only_one_gives_way():
             for offset in (1, 2):
                 await claims.tell(Renewal(Scope.CLUSTER, OBJECT, offset), [coordinator])
         assert [await claims.tell(Renewal(Scope.CLUSTER, OBJECT, 3)) for claims in leaders.values()] == ["", "cyd"]
+
+    play(scene)
+
+
+def test_the_ends_of_short_leases_are_told_later_and_before_the_next_claim() -> None:
+    async def scene(town: Town) -> None:
+        claims = town.claims("bob")
+        for pause_s in (0.0, 2 * DONE_LATE_S):
+            assert await claims.claim(CLAIM) == Lead()
+            claims.hold(Scope.CLUSTER, OBJECT, 0).end(End.DONE)
+            await asyncio.sleep(DONE_LATE_S / 2)
+            assert await town.claims("cyd").claim(CLAIM) == Follow("bob")
+            await asyncio.sleep(pause_s)
+        told = [(member, type(word)) for member, _, word in town.heard]
+        assert told == [("bob", Claim), ("cyd", Claim), ("bob", Release)] * 2
 
     play(scene)

@@ -6,7 +6,8 @@ import asyncio
 
 from mirror.errors import NotFoundError
 from mirror.oci import Digest, Repository
-from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, STAGGER_S, EarlyFetches, Image
+from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, SAME_PULL_S, EarlyFetches, Image
+from tests.simulated_time import run
 
 SMALL, LARGE = 1000, EARLY_BYTES_MAX + 1
 
@@ -20,7 +21,7 @@ def image(*sizes: int) -> Image:
 
 
 def test_small_objects_are_fetched_a_few_ahead_of_the_last_that_was_asked_for() -> None:
-    pulled = image(*[SMALL] * 20)
+    pulled = image(*[SMALL] * (AHEAD + 8))
     assert pulled.next() == [name(number) for number in range(AHEAD)]
     assert pulled.next() == []
     pulled.asked(name(0))
@@ -56,8 +57,6 @@ async def test_what_cannot_be_had_is_left_to_the_client() -> None:
     early.expect(repository, {name(0): SMALL, name(1): SMALL}, fetch)
     early.asked(repository, name(0), fetch)
     await asyncio.sleep(0)
-    assert asked == [name(0)], "the first one has a head start"
-    await asyncio.sleep(2 * STAGGER_S)
     await early.aclose()
     assert asked == [name(0), name(1)]
 
@@ -79,3 +78,18 @@ async def test_few_images_are_remembered() -> None:
     await asyncio.sleep(0)
     assert fetched == [name(AHEAD)]
     await early.aclose()
+
+
+def test_a_manifest_that_comes_twice_in_one_pull_begins_nothing_twice() -> None:
+    async def scene() -> None:
+        early, fetched = EarlyFetches(), []
+
+        async def fetch(digest: Digest) -> None:
+            fetched.append(digest)
+
+        for number, pause_s in ((0, 0.1), (0, 0.1), (1, 2 * SAME_PULL_S), (1, 0.1)):
+            early.expect(Repository("registry.test", "lib/app"), {name(number): SMALL}, fetch)
+            await asyncio.sleep(pause_s)
+        assert fetched == [name(0), name(1), name(1)]
+
+    run(scene())
