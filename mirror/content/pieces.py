@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from mirror.content.gaps import Gaps
 
+    More = Callable[[Callable[[], None]], int | None]
+
 FILE_READ_BYTES: Final = 1024 * 1024
 """How much of a file is read at a time, in a thread. Larger reads cost memory per transfer and save little."""
 SOCKET_READ_BYTES: Final = 64 * 1024
@@ -38,6 +40,10 @@ class FilePiece:
 
     `is_kept` tells whether they are all there still: it is asked after each read into memory, and before each call that
     moves some, both on the event loop.
+
+    `more` is for a consumer that has moved all of a piece whose file grows, and would like to go on with it. It adds
+    what has come to `length`, and returns how much that is; None when the piece ends here. After 0 it calls the
+    function that it was given when it is worth asking again, on the event loop.
     """
 
     descriptor: int
@@ -47,6 +53,7 @@ class FilePiece:
     sent: int = 0
     failure: str = ""
     """Why `sent` is less than `length`, in words for a log."""
+    more: More | None = None
 
 
 @dataclass(slots=True)

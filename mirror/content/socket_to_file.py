@@ -39,6 +39,8 @@ GATHER_BYTES_MIN: Final = 64 * 1024
 PAUSE_S: Final = 0.001
 PAUSE_BYTES_MIN: Final = 128 * 1024
 """A pause of a thread is worth it when so much came in the one before: from a gigabit a second on."""
+FIRST_PAUSE_BYTES_MIN: Final = GATHER_BYTES // 2
+"""Before the first pause it has to be more, for that was gathered."""
 BUFFER_BYTES: Final = 256 * 1024
 PIPE_BYTES: Final = 1024 * 1024
 """What a pipe holds that is made for one call. That takes 3 us, nothing beside the bytes of a call; and there are no
@@ -177,16 +179,16 @@ def write_all(file: int, part: bytes | memoryview, position: int) -> None:
 
 def _take_all(wanted: int, take: Callable[[int], int]) -> int:
     """Let `take` take until there is no more to be had now. What fails after the first bytes will have ended later."""
-    taken, before_pause, ends_at = 0, 0, time.monotonic() + BATCH_S
+    taken, worth_pause, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
     while taken < wanted:
         try:
             size = take(wanted - taken)
         except BlockingIOError:
             if not taken:
                 raise
-            if taken - before_pause < PAUSE_BYTES_MIN or time.monotonic() >= ends_at:
+            if taken < worth_pause or time.monotonic() >= ends_at:
                 break
-            before_pause = taken
+            worth_pause = taken + PAUSE_BYTES_MIN
             time.sleep(PAUSE_S)
             continue
         except NoRoomError:

@@ -144,7 +144,7 @@ class _Sender:
             piece.sent = piece.length
         elif isinstance(piece, FilePiece) and ZERO_COPY_SEND in self._extensions:
             part = {"file": piece.descriptor, "offset": piece.start, "count": piece.length, "is_kept": piece.is_kept}
-            await self._move(piece, type=ZERO_COPY_SEND, **part)
+            await self._move(piece, type=ZERO_COPY_SEND, more=piece.more, **part)
         elif isinstance(piece, SocketPiece) and SPLICE in self._extensions:
             await self._move(piece, type=SPLICE, socket=piece.socket, count=piece.length, silence_s=piece.silence_s)
         else:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from concurrent.futures import Executor
 
+    from mirror.content.pieces import More
     from mirror.server.pipes import Pipe
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
@@ -160,13 +161,21 @@ class FileMover(Mover):
     """sendfile(2), a window at a time. From the first window that is not in the page cache on, a thread reads ahead."""
 
     def __init__(
-        self, client: socket.socket, file: int, positions: range, disk: Executor, is_kept: Callable[[], bool]
+        self,
+        client: socket.socket,
+        file: int,
+        positions: range,
+        disk: Executor,
+        is_kept: Callable[[], bool],
+        *,
+        more: More | None = None,
     ) -> None:
         super().__init__(client, len(positions), DISK_S)
         self._file = file
         self._start = positions.start
         self._disk = disk
         self._is_kept = is_kept
+        self._more = more
         self._warm_until = positions.start
         self._is_cold = False
         self._warming: asyncio.Future[None] | None = None
@@ -174,6 +183,7 @@ class FileMover(Mover):
 
     def _release(self) -> None:
         """Whoever opened the file closes it."""
+        self._more = None
 
     def _proceed(self) -> None:
         if not self._is_kept():
@@ -202,11 +212,30 @@ class FileMover(Mover):
             return
         self._moved(size)
         if self.sent == self._length:
-            self.stop()
+            self._go_on(is_new=False)
         elif size == 0:
             self.stop(reason=f"the file ended {self._length - self.sent} bytes early")
         else:
             self._wait(for_source=False)
+
+    def _go_on(self, *, is_new: bool) -> None:
+        """All was sent: end, unless the file grows. What `is_new` was written a moment ago, and is in memory."""
+        size = self._more(self._grown) if self._more else None
+        if size is None:
+            self.stop()
+        elif not size:
+            self._wait(for_source=True)
+        else:
+            self._length += size
+            if is_new:
+                self._warm_until += size
+                self._step()
+            else:
+                self._wait(for_source=False)
+
+    def _grown(self) -> None:
+        if self._open:
+            self._go_on(is_new=True)
 
     def _is_warm(self, position: int, size: int) -> bool:
         """Whether a window can be sent without waiting for the disk: its first and last bytes are in memory.

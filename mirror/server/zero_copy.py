@@ -311,7 +311,9 @@ class ZeroCopyProtocol(LimitedProtocol):
             await self._send_read(cycle, FilePiece(descriptor, start, length, is_kept), send)
             return
         positions = range(start, start + length)
-        await self._move(cycle, FileMover(client, descriptor, positions, self._shared.disk, is_kept))
+        await self._move(
+            cycle, FileMover(client, descriptor, positions, self._shared.disk, is_kept, more=message.get("more"))
+        )
 
     async def _send_socket(self, cycle: RequestResponseCycle, message: Message, send: Send) -> None:
         piece = SocketPiece(message["socket"], message["count"], message["silence_s"])

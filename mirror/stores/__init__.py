@@ -92,6 +92,10 @@ class Ingest(Protocol):
         """
         ...
 
+    def take_from(self, connection: socket.socket, wanted: int) -> int:
+        """The same for a thread: it blocks."""
+        ...
+
     async def put(self, chunk: bytes, position: int) -> None:
         """Write bytes beyond those that are `written`: there may be gaps before them. Raises `OSError`."""
         ...

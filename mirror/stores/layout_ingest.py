@@ -40,6 +40,10 @@ class LayoutIngest:
         """Hash and write what has come on a connection, in a thread."""
         return await in_thread(self._blob.write_from, connection, wanted)
 
+    def take_from(self, connection: socket.socket, wanted: int) -> int:
+        """The same in the caller's thread."""
+        return self._blob.write_from(connection, wanted)
+
     async def put(self, chunk: bytes, position: int) -> None:
         """Write bytes beyond what is written, in a thread."""
         await in_thread(self._blob.put, chunk, position)

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Final
 from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
 from mirror.content.resuming import resuming
+from mirror.content.rounds import Rounds
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
 from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import ByteRange, Digest, Kind
 from mirror.transfers.in_memory import InMemory
 from mirror.transfers.spool import SpoolFile
 from mirror.transfers.straight import StraightBody
-from mirror.transfers.transfer import LINGER_S, Transfer
+from mirror.transfers.transfer import FOLLOWED_S, LINGER_S, Transfer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Iterator
@@ -65,6 +66,7 @@ class Transfers:
         self._running: set[Transfer] = set()
         self._straight: dict[Key, StraightBody] = {}
         self._small: InMemory[Key] = InMemory(LINGER_S)
+        self._rounds = Rounds(FOLLOWED_S)
 
     async def __aenter__(self) -> Transfers:
         return self
@@ -315,7 +317,7 @@ class Transfers:
         return file
 
     def _transfer(self, key: Key, content: Content, file: Ingest, gaps: Gaps | None) -> Transfer:
-        transfer = Transfer(content, file, lambda transfer: self._changed(key, transfer), gaps)
+        transfer = Transfer(content, file, lambda transfer: self._changed(key, transfer), gaps, self._rounds)
         self._running.add(transfer)
         return transfer
 

@@ -138,6 +138,10 @@ class SpoolFile:
         """Add what comes on a connection; see `mirror.stores.Ingest`."""
         return await in_thread(self._file.write_from, connection, wanted)
 
+    def take_from(self, connection: socket.socket, wanted: int) -> int:
+        """The same in the caller's thread."""
+        return self._file.write_from(connection, wanted)
+
     def skip(self, position: int) -> None:
         """Begin here: whoever reads it has what lies before."""
         self._file.skip(position)

@@ -20,6 +20,7 @@ import os
 from collections import deque
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
     from mirror.content.gaps import Gaps
     from mirror.content.pieces import Piece
+    from mirror.content.rounds import Rounds
     from mirror.content.source import Body, Request
     from mirror.stores import Ingest
     from mirror.transfers.spool_window import Reader
@@ -98,11 +100,17 @@ class Transfer:
 
     With `gaps`, which are those of the file, others may put pieces into it in any order.
 
-    `changed` is called when it has ended, when it is `joinable` no more, and when it is `closed`.
+    `changed` is called when it has ended, when it is `joinable` no more, and when it is `closed`. In `rounds` it takes
+    what comes slowly.
     """
 
     def __init__(
-        self, content: Content, file: Ingest, changed: Callable[[Transfer], None], gaps: Gaps | None = None
+        self,
+        content: Content,
+        file: Ingest,
+        changed: Callable[[Transfer], None],
+        gaps: Gaps | None = None,
+        rounds: Rounds | None = None,
     ) -> None:
         assert content.descriptor.size is not None, "an object whose size is not told is not shared"
         self.content = content
@@ -123,7 +131,8 @@ class Transfer:
         self._drawn_up = Bell()
         self.gaps = gaps
         self._fetched = file.written  # gathered, on its way to the disk, or written
-        self._grown = Bell()
+        self._rounds = rounds
+        self._waiting: dict[Callable[[], None], int] = {}  # whom to tell when the byte at a position can be read
         self._stirred = Bell()  # bytes were gathered or written, a reader moved, the source ended
         self._window: Window | None = None
         if isinstance(file, SpoolFile) and file.room < self.size:
@@ -220,6 +229,11 @@ class Transfer:
         return self.failure is None and self._closing is None
 
     @property
+    def keeps_all(self) -> bool:
+        """Whether its file has room for all of it."""
+        return self._window is None
+
+    @property
     def fetched(self) -> int:
         """How many bytes came so far."""
         return self._fetched
@@ -264,7 +278,22 @@ class Transfer:
         while self.readable <= position:
             if self.failure is not None:
                 raise type(self.failure)(str(self.failure))
-            await self._grown.wait()
+            come = asyncio.Event()
+            self.tell_of(position, come.set)
+            try:
+                await come.wait()
+            finally:
+                self._waiting.pop(come.set, None)
+
+    def tell_of(self, position: int, tell: Callable[[], None]) -> None:
+        """Call a function once, when the byte at `position` can be read, or the transfer has failed."""
+        self._waiting[tell] = position
+
+    def _tell_readers(self) -> None:
+        readable = self.readable if self.failure is None else self.size
+        for tell in [tell for tell, position in self._waiting.items() if position < readable]:
+            if self._waiting.pop(tell, None) is not None:
+                tell()
 
     def unread(self) -> None:
         """Whoever opened it first did not want its bytes."""
@@ -375,7 +404,7 @@ class Transfer:
             reading.cancel()
             await asyncio.wait([reading])
             await body.aclose()
-            self._grown.ring()
+            self._tell_readers()
             if not self._readers:
                 self._linger()
 
@@ -440,22 +469,26 @@ class Transfer:
 
     async def _draw(self, piece: SocketPiece) -> None:
         """Bring what comes on a connection into the file, without seeing it; ends early as `read_piece` does."""
-        full = False
+        length = enough = wanted = 0
         while piece.sent < piece.length:
             while self._far_ahead():
                 await self._stirred.wait()
-            wanted = min(BATCH_BYTES, piece.length - piece.sent)
+            is_fast, left = 0 < length == wanted, piece.length - piece.sent
+            # Less came in a tick than the kernel would have woken for, and the end is not near.
+            is_slow = 0 < length < min(enough, left // 2)
+            wanted = min(BATCH_BYTES, left)
             if self._window is not None:
                 await self._window.make_room(self.written, wanted)
             try:
-                if not full:
-                    enough = worth_waking(self.written, self.size - self.written)
-                    await readable(piece.socket, min(wanted, enough), piece.silence_s, self._gather_s())
-                length = await finished(self._file.write_from(piece.socket, wanted))
+                if not is_slow or (length := await self._take_in_round(piece, wanted)) < 0:
+                    if not is_fast:
+                        enough = min(wanted, worth_waking(self.written, self.size - self.written))
+                        await readable(piece.socket, enough, piece.silence_s, self._gather_s())
+                    length = await finished(self._file.write_from(piece.socket, wanted))
             except (NoRoomError, NoThreadError) as error:
                 raise UnavailableError(f"nothing more can be written: {error}") from None
             except BlockingIOError:
-                full = False
+                length = 0
                 continue
             except OSError as error:
                 piece.failure = str(error)
@@ -463,10 +496,16 @@ class Transfer:
             if not length:
                 piece.failure = f"it ended {piece.length - piece.sent} bytes early"
                 return
-            full = length == wanted
             piece.sent += length
             self._fetched += length
             self._grow()
+
+    async def _take_in_round(self, piece: SocketPiece, wanted: int) -> int:
+        """As `Ingest.write_from`, at the next tick; -1 when there are no rounds."""
+        if self._rounds is not None:
+            with suppress(NoThreadError):
+                return await self._rounds.run(partial(self._file.take_from, piece.socket, wanted), self._gather_s())
+        return -1
 
     def _gather_s(self) -> float:
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
@@ -479,7 +518,7 @@ class Transfer:
         if self.gaps is not None and self.gaps.in_order:
             self.gaps.written(self.written)
         # In the next turn: by then a thread brings the next bytes, while readers keep the loop busy for milliseconds.
-        asyncio.get_running_loop().call_soon(self._grown.ring)
+        asyncio.get_running_loop().call_soon(self._tell_readers)
 
     def _far_ahead(self) -> bool:
         return self._fetched - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps
@@ -527,12 +566,30 @@ class TransferBody(_ReaderBody):
             self._check_kept()
             length = min(min(transfer.readable, self._stop) - self.position, transfer.piece_bytes_max)
             piece = FilePiece(transfer.descriptor, self.position, length, self._is_kept)
-            yield piece
-            self.position += piece.sent
+            if not self.gathers and transfer.keeps_all:
+                piece.more = partial(self._more, piece)
+            try:
+                yield piece
+            finally:
+                piece.more = None  # a reference cycle
+            self.position = piece.start + piece.sent
             transfer.progressed(self)
             if piece.sent < piece.length:
                 self._check_kept()
                 raise UnavailableError(f"the spool cannot be read: {piece.failure}")
+
+    def _more(self, piece: FilePiece, tell: Callable[[], None]) -> int | None:
+        """See `FilePiece.more`."""
+        transfer, stop = self._transfer, min(self._stop, piece.start + PIECE_BYTES_MAX)
+        self.position = piece.start + piece.length
+        transfer.progressed(self)
+        if self.position >= stop or transfer.failure is not None:
+            return None
+        size = min(transfer.readable, stop) - self.position
+        piece.length += size
+        if not size:
+            transfer.tell_of(self.position, tell)
+        return size
 
     async def _gather(self) -> None:
         """Wait for many bytes; fewer when they are the last ones, come slowly, or no more will come."""
