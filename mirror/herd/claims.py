@@ -188,7 +188,9 @@ class Claims:
     def _release(self, release: Release, *, renewed: bool) -> None:
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
-        task = self._releasing[key] = self.spawn(self.tell(release, names))
+        task = self._releasing[key] = self.spawn(
+            self._tell_one(release, names[0]) if len(names) == 1 else self.tell(release, names)
+        )
         task.add_done_callback(lambda done: self._releasing.get(key) is done and self._releasing.pop(key))
 
     async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
@@ -201,6 +203,10 @@ class Claims:
         verdicts = await asyncio.gather(*(self._ask(name, word) for name in names), return_exceptions=True)
         first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
         return first.leader if isinstance(first, Follow) else ""
+
+    async def _tell_one(self, release: Release, name: str) -> None:
+        with suppress(UnansweredError, ValueError):
+            await self._ask(name, release)
 
     def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run something for as long as it takes, at most until `aclose`."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, fields
 from enum import StrEnum
-from functools import cache
-from typing import TYPE_CHECKING, Any, Final, get_type_hints
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn, get_type_hints
 
 import orjson
 
 from mirror.oci import SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
-    pass
+    from collections.abc import Callable, Mapping
 
 NAME_CHARACTERS_MAX: Final = 4096
 NAMES_MAX: Final = 256
@@ -243,8 +243,7 @@ def _read_as(kind: Any, value: object) -> Any:
     """The value as a dataclass; fields that are not known are ignored."""
     if not isinstance(value, dict):
         raise ValueError(f"{kind.__name__} is an object")
-    hints = _hints(kind)
-    read = {each.name: _field(hints[each.name], value[each.name]) for each in fields(kind) if each.name in value}
+    read = {name: field(value[name]) for name, field in _readers(kind) if name in value}
     try:
         return kind(**read)
     except TypeError:
@@ -252,27 +251,31 @@ def _read_as(kind: Any, value: object) -> Any:
 
 
 @cache
-def _hints(kind: Any) -> dict[str, Any]:
-    return get_type_hints(kind)
+def _readers(kind: Any) -> list[tuple[str, Callable[[Any], Any]]]:
+    """What reads each field of a dataclass."""
+    hints = get_type_hints(kind)
+    return [(each.name, _FIELDS[hints[each.name]]) for each in fields(kind)]
 
 
-def _field(hint: Any, value: Any) -> Any:  # noqa: PLR0911 - a table
-    if hint == Small | None:
-        return None if value is None else _read_as(Small, value)
-    if hint is Small:
-        return _read_as(Small, value)
-    if hint is bool and isinstance(value, bool):
-        return value
-    if hint is int and type(value) is int and 0 <= value < 2**63:
-        return value
-    if hint is float and type(value) in (int, float) and 0 <= value < 1e12:
-        return float(value)
-    if hint in (Scope, End):
-        return hint(value)
-    if hint is bytes and isinstance(value, str) and len(value) <= 2 * SMALL_BYTES_MAX:
-        return b64decode(value, validate=True)
-    if hint is str and isinstance(value, str) and len(value) <= NAME_CHARACTERS_MAX:
-        return value
-    if hint == tuple[str, ...] and isinstance(value, list) and len(value) <= NAMES_MAX:
-        return tuple(_field(str, name) for name in value)
+def _refuse() -> NoReturn:
     raise ValueError("a value that is not allowed")
+
+
+def _text(value: Any, characters_max: int = NAME_CHARACTERS_MAX) -> str:
+    return value if isinstance(value, str) and len(value) <= characters_max else _refuse()
+
+
+_FIELDS: Final[Mapping[Any, Callable[[Any], Any]]] = {
+    Small: partial(_read_as, Small),
+    Small | None: lambda value: None if value is None else _read_as(Small, value),
+    Scope: Scope,
+    End: End,
+    bool: lambda value: value if isinstance(value, bool) else _refuse(),
+    int: lambda value: value if type(value) is int and 0 <= value < 2**63 else _refuse(),
+    float: lambda value: float(value) if type(value) in (int, float) and 0 <= value < 1e12 else _refuse(),
+    str: _text,
+    bytes: lambda value: b64decode(_text(value, 2 * SMALL_BYTES_MAX), validate=True),
+    tuple[str, ...]: lambda value: (
+        tuple(map(_text, value)) if isinstance(value, list) and len(value) <= NAMES_MAX else _refuse()
+    ),
+}
