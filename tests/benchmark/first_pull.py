@@ -7,8 +7,8 @@ Four agents, each in a network namespace of its own; one after the other pulls a
 has. Baseline: the same client asks the registry itself for the same image right after that. With `--away-ms` each
 question to a coordinator takes longer, as between zones; with `--registry-ms` each answer of the registry. With
 `--without` four more agents, which claim or fetch nothing before a client asks, pull in turns with the others. With
-`--containerd` real runtimes pull and unpack, and the baseline is as many nodes without an agent. Needs root and
-the lab's tools.
+`--containerd` real runtimes pull and unpack, and the baseline is as many nodes without an agent. As many more
+pull through an nginx that only passes requests on, which shows what any proxy costs. Needs root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -27,6 +27,22 @@ from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_
 from tests.lab import Lab, Node, Registry
 
 AGENTS = 4
+SETTLE_S = 0.4
+"""Between two pulls, so that what agents do after one does not hold up the next."""
+PROXY = """
+daemon off; user root; pid {directory}/nginx.pid; events {{}}
+http {{
+  access_log off;
+  upstream registry {{ server {registry}; keepalive 16; }}
+  server {{
+    listen 127.0.0.1:{port};
+    location / {{
+      proxy_pass http://registry; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_buffering off; proxy_buffer_size 128k; proxy_buffers 4 128k;
+    }}
+  }}
+}}
+"""
 
 
 CHANGED = """
@@ -66,22 +82,35 @@ async def cluster(lab: Lab, registry: Registry, code: Path) -> list[Node]:
     return nodes
 
 
+async def start_proxy(node: Node, registry: Registry) -> None:
+    """An nginx in the place of the node's agent."""
+    configuration = node.directory / "nginx.conf"
+    configuration.write_text(PROXY.format(directory=node.directory, registry=registry.address, port=CLIENT_PORT))
+    await node.process("nginx", ["nginx", "-c", configuration, "-e", "stderr"]).start()
+    (node.certs_d / registry.name / "hosts.toml").write_text(f'server = "http://127.0.0.1:{CLIENT_PORT}"\n[host]\n')
+
+
 async def with_containerd(pulls: int, registry_s: float) -> None:
     async with Lab.open() as lab:
         registry = await lab.add_registry()
-        sides = {side: await lab.add_nodes(AGENTS) for side in ("from the registry itself", "through the mirror")}
-        await start_agents(sides["through the mirror"], registry)
+        direct, proxied, mirrored = names = ["from the registry itself", "through nginx", "through the mirror"]
+        sides = {side: await lab.add_nodes(AGENTS) for side in names}
+        await asyncio.gather(*(start_proxy(node, registry) for node in sides[proxied]))
+        await start_agents(sides[mirrored], registry)
+        images = [await registry.publish(f"lib/new{number}:v1", LAYERS) for number in range(pulls)]
         await asyncio.sleep(YOUNG_S)
         registry.be_away(registry_s)
         took: dict[str, list[float]] = {side: [] for side in sides}
-        for number in range(pulls):
-            image = await registry.publish(f"lib/new{number}:v1", LAYERS)
-            for side in sorted(sides, reverse=bool(number % 2)):
+        for number, image in enumerate(images):
+            first = number % len(names)
+            for side in names[first:] + names[:first]:
                 took[side].append(await sides[side][number % AGENTS].pull(image.name))
+                await asyncio.sleep(SETTLE_S)
         for side, times in took.items():
             figure(f"a pull {side}, median", 1000 * statistics.median(times), "ms")
-        direct, mirrored = map(statistics.median, took.values())
-        figure("extra time", 100 * (mirrored / direct - 1), "%", 3)
+        for side in (proxied, mirrored):
+            ratio = statistics.median(ours / theirs for ours, theirs in zip(took[side], took[direct], strict=True))
+            figure(f"extra time {side}, median", 100 * (ratio - 1), "%", 3)
 
 
 async def main(pulls: int, away_s: float, registry_s: float, without: str) -> None:

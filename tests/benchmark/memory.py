@@ -15,8 +15,7 @@ PARTS = {
     "ZeroMQ": ["zmq"],
     "Starlette, uvicorn, metrics": ["starlette.applications", "uvicorn.server", "prometheus_client.metrics"],
     "gRPC, protobuf": ["grpc.aio", "google.protobuf.descriptor_pool"],
-    "aiohttp": ["aiohttp"],
-    "Skvaller": ["mirror.commands.serve", "mirror.app", "mirror.stores.containerd", "mirror.upstream.source"],
+    "Skvaller": ["mirror.commands.serve", "mirror.app", "mirror.stores.containerd"],
 }
 
 

@@ -15,23 +15,19 @@ import hashlib
 import http.client
 import json
 import os
-import secrets
 import statistics
-import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.benchmark.measure import ROOT, Server, in_quiet_network, nginx, server, workshop
+from tests.benchmark.measure import ROOT, Server, in_quiet_network, nginx, workshop
+from tests.benchmark.small_cluster import ASKED, HOLDER, REGISTRY_PORT, agents
 
 REQUESTS = 200
 AGENTS = 3
-HOLDER, ASKED = 0, 1
 CASES = ("this node has it", "another node has it", "nobody has it")
-REGISTRY_PORT = 9001
 MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
-KNOWN_S = 30.0
 
 
 def make_manifests(directory: Path, count: int, name: str) -> list[str]:
@@ -90,44 +86,8 @@ def cluster(name: str, code: Path, port: int, directory: Path, turns: int) -> It
         CASES[1]: make_manifests(home / f"content{HOLDER}" / "blobs" / "sha256", REQUESTS * turns, f"{name} held"),
         CASES[2]: make_manifests(directory / "registry", REQUESTS * turns, f"{name} new"),
     }
-    (home / "secret").touch(mode=0o600)
-    (home / "secret").write_text(secrets.token_hex(32))
-    with contextlib.ExitStack() as stack:
-        agents = []
-        for number in range(AGENTS):
-            first = port + 10 * number
-            names = ("client", "peer", "publish", "router", "metrics")
-            flags = {f"{each}-port": first + offset for offset, each in enumerate(names)} | {
-                "name": f"agent{number}",
-                "address": "127.0.0.1",
-                "seeds": f"127.0.0.1:{port + 3}",
-                "secret-file": home / "secret",
-                "epoch-file": home / f"epoch{number}",
-                "spool-dir": home / f"spool{number}",
-                "registries-dir": home / "certs.d",
-                "store": "containerd",
-                "containerd-socket": home / "none.sock",
-                "containerd-content-dir": home / f"content{number}",
-                "registries": f"registry.test=http://127.0.0.1:{REGISTRY_PORT}",
-            }
-            words = [str(word) for flag, value in flags.items() for word in (f"--{flag}", value)]
-            shell = f'cd /; PYTHONPATH="$0" PYTHONSAFEPATH=1 exec "$@" 2>"{home}/log{number}"'
-            command = ("sh", "-c", shell, code, sys.executable, "-m", "mirror", "serve", *words)
-            agents.append(stack.enter_context(server(f"{name} {number}", first, *command)))
-        deadline = time.monotonic() + KNOWN_S
-        while known_pairs(port + 10 * ASKED + 4) < 2 * REQUESTS * turns:
-            assert time.monotonic() < deadline, "the agents do not know each other"
-            time.sleep(0.1)
-        yield Cluster(agents, digests)
-
-
-def known_pairs(port: int) -> float:
-    """How many objects an agent knows to be somewhere, as its metrics tell."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
-    connection.request("GET", "/metrics")
-    lines = connection.getresponse().read().decode().splitlines()
-    connection.close()
-    return next((float(line.split()[1]) for line in lines if line.startswith("skvaller_gossip_pairs ")), 0.0)
+    with agents(home, code, port, count=AGENTS, pairs=2 * REQUESTS * turns) as started:
+        yield Cluster(started, digests)
 
 
 def main(rounds: int, other: Path | None) -> None:

@@ -1,76 +1,84 @@
-"""Relaying a 1 GB blob from a peer to the runtime, against Go's reverse proxy and nginx.
+"""A blob of 1 GB from another node: two real agents, against Go's reverse proxy and nginx in front of an nginx.
 
-    python -m tests.benchmark.relaying [--rounds N]
+    python -m tests.benchmark.relaying [--rounds N] [--code CHECKOUT]
 
-All relays fetch from the same nginx. The product side is the whole client face: door, router, policy of a pull, choice
-of a peer, its pooled connections. Needs root, gcc, go and nginx.
+The CPU is that of both sides, the one that gives and the one that relays. The client is curl, and `no relay` shows the
+most that it takes: it asks the giving nginx itself. Needs root, curl, go and nginx.
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
+import contextlib
+import subprocess
+from pathlib import Path
 
 from tests.benchmark.measure import (
     GIGABYTE,
+    ROOT,
     Report,
     Server,
     compare,
-    compile_c,
     compile_go,
-    download,
     in_quiet_network,
     make_blob,
     nginx,
     server,
     workshop,
 )
+from tests.benchmark.small_cluster import ASKED, HOLDER, REGISTRY_PORT, agents
 
-MIRROR, GO, NGINX = "skvaller", "Go ReverseProxy", "nginx proxy_pass"
-SOURCE = "http://127.0.0.1:9001"
+MIRROR, GO, NGINX, SOURCE = "skvaller", "Go ReverseProxy", "nginx proxy_pass", "no relay"
+SOURCE_PORT = REGISTRY_PORT + 1
 KEEP_ALIVE = 'proxy_http_version 1.1; proxy_set_header Connection "";'
 BUFFERS = "proxy_buffers 16 64k; proxy_max_temp_file_size 0;"
-CASES = [  # name, connections, downloads a round, least throughput, most CPU
-    ("1 GB, one connection", 1, 2, 2.5, 0.35),
-    ("1 GB, 4 connections (Go has both cores, the mirror one)", 4, 4, 2.5, 0.35),
-]
+RATE_MIN, CPU_MAX = 2.5, 0.35
 
 
-def main(rounds: int) -> None:
+def curl(port: int, path: str, working: list[Server]) -> tuple[float, float]:
+    """GB/s, and the CPU-seconds per GB of those that work for it."""
+    before = sum(each.cpu_s() for each in working)
+    command = ["curl", "-sf", "-o", "/dev/null", "-w", "%{size_download} %{time_total}", f"127.0.0.1:{port}{path}"]
+    size, seconds = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
+    assert int(size) == GIGABYTE
+    return 1 / float(seconds), sum(each.cpu_s() for each in working) - before
+
+
+def main(rounds: int, other: Path | None) -> None:
     """Measure and report."""
     report = Report()
-    with workshop() as directory:
-        client, proxy = compile_c("download", directory), compile_go(directory)
-        layout = directory / "layout"
-        digest = make_blob(layout, GIGABYTE, 1)
-        (directory / "v2/lib/app").mkdir(parents=True)
-        (directory / "v2/lib/app/blobs").symlink_to(layout / "blobs" / "sha256")
-        (layout / "blobs" / "sha256" / str(digest)).symlink_to(digest.hex)
-        path = f"/v2/lib/app/blobs/{digest}?ns=registry.test"
-        upstream = "upstream source { server 127.0.0.1:9001; keepalive 16; }"
-        face = (sys.executable, "-m", "tests.benchmark.face", "9002", layout, SOURCE)
-        with (
-            nginx("source", 9001, directory, f"root {directory};"),
-            server(MIRROR, 9002, *face) as mirror,
-            server(GO, 9003, proxy, "127.0.0.1:9003", SOURCE) as go,
-            nginx(NGINX, 9004, directory, f"proxy_pass http://source; {KEEP_ALIVE} {BUFFERS}", upstream) as reference,
-        ):
-            for name, connections, downloads, rate, cpu in CASES:
-
-                def run(each: Server) -> tuple[float, float]:
-                    return download(client, each, path, connections, downloads)  # noqa: B023 (called here)
-
-                figures = compare([go, reference, mirror], rounds, run)
-                report.figures(name, figures)
-                ours, theirs = figures[MIRROR], figures[GO]
-                report.at_least("throughput, of Go's", ours.gb_per_s / theirs.gb_per_s, rate)
-                report.at_most("CPU per byte, of Go's", ours.cpu_s_per_gb / theirs.cpu_s_per_gb, cpu)
+    with workshop() as directory, contextlib.ExitStack() as stack:
+        content = directory / "content"
+        digest = make_blob(content, GIGABYTE, 1)
+        # As podman asks. What containerd asks for again and again without keeping it, an agent takes for corrupt.
+        path = f"/v2/registry.test/lib/app/blobs/{digest}"
+        location = f"rewrite sha256:(.*)$ /$1 break; root {content}/blobs/sha256;"
+        source = stack.enter_context(nginx(SOURCE, SOURCE_PORT, directory, location))
+        upstream = f"upstream source {{ server 127.0.0.1:{SOURCE_PORT}; keepalive 16; }}"
+        relays = [
+            server(GO, 9003, compile_go(directory), "127.0.0.1:9003", f"http://127.0.0.1:{SOURCE_PORT}"),
+            nginx(NGINX, 9004, directory, f"proxy_pass http://source; {KEEP_ALIVE} {BUFFERS}", upstream),
+        ]
+        sides = {SOURCE: [source]} | {each.name: [source, each] for each in map(stack.enter_context, relays)}
+        codes = {MIRROR: ROOT} | ({"other": other.resolve()} if other else {})
+        for place, (name, code) in enumerate(codes.items()):
+            (directory / name).mkdir()
+            (directory / name / f"content{HOLDER}").symlink_to(content)
+            sides[name] = stack.enter_context(agents(directory / name, code, 10_000 + 100 * place, count=2, pairs=1))
+            sides[name][ASKED].name = name
+        asked = [working[-1] for working in sides.values()]
+        figures = compare(asked, rounds, lambda each: curl(each.port, path, sides[each.name]))
+    report.figures("1 GB from the page cache", figures)
+    ours, theirs = figures[MIRROR], figures[GO]
+    report.at_least("throughput, of Go's", ours.gb_per_s / theirs.gb_per_s, RATE_MIN)
+    report.at_most("CPU per byte, of Go's", ours.cpu_s_per_gb / theirs.cpu_s_per_gb, CPU_MAX)
     report.end()
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--code", type=Path, help="another checkout, whose agents take turns too")
     options = parser.parse_args()
     in_quiet_network("tests.benchmark.relaying")
-    main(options.rounds)
+    main(options.rounds, options.code)

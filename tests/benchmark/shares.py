@@ -68,7 +68,7 @@ PARTS = {
     "to read the request, and make the head": ("mirror/registry", "mirror/oci"),
     "to send the bytes": ("mirror/server/sendfile",),
     "the watchdog": ("mirror/server/watchdog",),
-    "to ask the registry": ("mirror/upstream", "aiohttp"),
+    "to ask the registry": ("mirror/upstream",),
     "to find out who asks it": ("mirror/herd",),
     "the connection": ("mirror/server", "uvicorn"),
     "gossip": ("gossip/", "zmq"),

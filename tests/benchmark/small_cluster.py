@@ -1,0 +1,60 @@
+"""A few real agents on the loopback address, each with the content directory of a containerd that is not there."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import secrets
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.benchmark.measure import Server, server
+
+HOLDER, ASKED = 0, 1
+REGISTRY_PORT = 9001
+KNOWN_S = 30.0
+
+
+@contextlib.contextmanager
+def agents(home: Path, code: Path, port: int, *, count: int, pairs: int) -> Iterator[list[Server]]:
+    """Agents of the code in a checkout, with `content0` and so on in `home`; the one that is asked knows of `pairs`."""
+    (home / "secret").touch(mode=0o600)
+    (home / "secret").write_text(secrets.token_hex(32))
+    with contextlib.ExitStack() as stack:
+        started = []
+        for number in range(count):
+            first = port + 10 * number
+            names = ("client", "peer", "publish", "router", "metrics")
+            flags = {f"{each}-port": first + offset for offset, each in enumerate(names)} | {
+                "name": f"agent{number}",
+                "address": "127.0.0.1",
+                "seeds": f"127.0.0.1:{port + 3}",
+                "secret-file": home / "secret",
+                "epoch-file": home / f"epoch{number}",
+                "spool-dir": home / f"spool{number}",
+                "registries-dir": home / "certs.d",
+                "store": "containerd",
+                "containerd-socket": home / "none.sock",
+                "containerd-content-dir": home / f"content{number}",
+                "registries": f"registry.test=http://127.0.0.1:{REGISTRY_PORT}",
+            }
+            words = [str(word) for flag, value in flags.items() for word in (f"--{flag}", value)]
+            shell = f'cd /; PYTHONPATH="$0" PYTHONSAFEPATH=1 exec "$@" 2>"{home}/log{number}"'
+            command = ("sh", "-c", shell, code, sys.executable, "-m", "mirror", "serve", *words)
+            started.append(stack.enter_context(server(f"{home.name} {number}", first, *command)))
+        deadline = time.monotonic() + KNOWN_S
+        while known_pairs(port + 10 * ASKED + 4) < pairs:
+            assert time.monotonic() < deadline, "the agents do not know each other"
+            time.sleep(0.1)
+        yield started
+
+
+def known_pairs(port: int) -> float:
+    """How many objects an agent knows to be somewhere, as its metrics tell."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+    connection.request("GET", "/metrics")
+    lines = connection.getresponse().read().decode().splitlines()
+    connection.close()
+    return next((float(line.split()[1]) for line in lines if line.startswith("skvaller_gossip_pairs ")), 0.0)
