@@ -68,9 +68,10 @@ def gated(
     *,
     knowledge: Heard | None = None,
     clock: Callable[[], float] = time.time,
+    named: Callable[[Request], None] = lambda _: None,
 ) -> Admission:
     """A gate as an agent has it."""
     heard = knowledge or Heard()
     authorization = Authorization(upstream, lambda: policy, clock=clock, key=b"k")
     tags = Tags(pull, Alone(upstream), authorization, heard, lambda: policy, remember=heard.remember, clock=clock)
-    return Admission(pull, upstream, tags, authorization, lambda: policy)
+    return Admission(pull, upstream, tags, authorization, lambda: policy, named=named)

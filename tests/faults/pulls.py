@@ -16,6 +16,7 @@ from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scen
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
 """Sizes: sent with the head of the answer; hashed before the first byte; streamed."""
+SLOW_BYTES = 120_000
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,22 @@ async def several(scene: Scene, agent: Agent, path: str) -> None:
 async def together(scene: Scene, agent: Agent, path: str) -> None:
     """Both nodes at once: one leads, the other follows."""
     await asyncio.gather(*(scene.pull(each, path) for each in (agent, scene.keeper, scene.runtime)))
+
+
+async def slowly_together(scene: Scene, agent: Agent, path: str) -> None:
+    """The same while the beginning comes slowly: it is taken in rounds, and the follower's file grows."""
+    with patch.object(scene.registry, "slow_bytes", SLOW_BYTES), patch("mirror.transfers.transfer.GATHER_S", 0.05):
+        await together(scene, agent, path)
+
+
+async def by_tag(scene: Scene, agent: Agent, path: str) -> None:
+    """A runtime asks what a tag means, and the manifest and the blob are fetched before it asks for them."""
+    image, tag = scene.registry.put_image(path), f"manifests/v{scene.number}"
+    scene.registry.objects[tag] = scene.registry.objects[image]
+    await ask(agent.port, tag, read_bytes=0, client="containerd/2.1.9", method="HEAD")
+    await asyncio.sleep(0.05)
+    for each in (image, path):
+        await scene.pull(agent, each)
 
 
 async def as_images(scene: Scene, agent: Agent, path: str) -> None:
@@ -178,5 +195,9 @@ WAYS = (
         Way("straight on, from a peer with a layout", STREAMED, "runtime", held_by("keeper"), as_image_alone),
         Way("straight on, then followed", STREAMED, "runtime", held_by("keeper"), followed),
         Way("in pieces, leader and follower", STREAMED, "runtime", nothing, as_images),
+        Way("slowly, leader and follower", STREAMED, "runtime", nothing, slowly_together),
+        Way("fetched early, into memory", COPIED, "runtime", nothing, by_tag),
+        Way("fetched early, into the spool", HASHED, "runtime", nothing, by_tag),
+        Way("fetched early, into the layout", COPIED, "keeper", nothing, by_tag),
     ]
 )

@@ -21,6 +21,7 @@ NAME = "registry.test"
 REPOSITORY = "lib/app"
 SOON_S = 20.0
 KNOWN_S = 0.5
+DRIP_BYTES, DRIP_S = 4000, 0.02
 _NOISE = random.Random(11).randbytes(16_000_000)
 
 
@@ -41,6 +42,8 @@ class Registry:
     asked: list[str] = field(default_factory=list)
     pause_s: float = 0.0
     """How long it waits before each half a megabyte."""
+    slow_bytes: int = 0
+    """So much of each object comes as over a slow link."""
 
     def put(self, size: int, number: int) -> str:
         """A new object; its path, `blobs/DIGEST` or, when it is small, `manifests/DIGEST`."""
@@ -82,8 +85,13 @@ class Registry:
                 )
                 kind = OCI_MANIFEST if "/manifests/" in path else OCTET_STREAM
                 lines = f"HTTP/1.1 {status}", f"Content-Type: {kind}", f"Content-Length: {stop - start}"
-                writer.write("\r\n".join([*lines, "", ""]).encode())
+                digest = f"Docker-Content-Digest: sha256:{hashlib.sha256(data).hexdigest()}" if method == "HEAD" else ""
+                writer.write("\r\n".join([*lines, *filter(None, [digest]), "", ""]).encode())
                 if method == "GET":
+                    while start < min(stop, self.slow_bytes) and not writer.is_closing():
+                        writer.write(data[start : min(stop, start + DRIP_BYTES)])
+                        start += DRIP_BYTES
+                        await asyncio.sleep(DRIP_S)
                     for position in range(start, stop, 500_000):
                         await asyncio.sleep(self.pause_s)
                         if writer.is_closing():
@@ -118,12 +126,13 @@ async def ask(
     begun=lambda: None,
     *,
     client: str = "",
+    method: str = "GET",
 ) -> Answer:
     """Ask for an object, or a part of it; `read_bytes`: hang up after so many. `begun` is told of the head."""
     reader, writer = await asyncio.open_connection(HOST, port)
     wanted = f"Range: bytes={part[0]}-{'' if part[1] is None else part[1] - 1}\r\n" if part != (0, None) else ""
     wanted += f"User-Agent: {client}\r\n" if client else ""
-    line = f"GET /v2/{REPOSITORY}/{path}?ns={NAME} HTTP/1.1"
+    line = f"{method} /v2/{REPOSITORY}/{path}?ns={NAME} HTTP/1.1"
     writer.write(f"{line}\r\nHost: 127.0.0.1:{port}\r\n{wanted}\r\n".encode())
     body = bytearray()
     try:

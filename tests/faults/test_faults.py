@@ -32,6 +32,13 @@ def test_a_pull_bears_any_single_fault_at_every_call_site_and_nothing_is_left_be
     assert suite.returncode == 0, f"python -m tests.faults --seed {SEED}\n{suite.stdout}{suite.stderr}"
 
 
+@pytest.mark.timeout(TRIED_S)
+@pytest.mark.parametrize(("way", "site"), [("fetched early", ""), ("slowly", "socket_to_file")])
+def test_so_do_the_ways_that_the_seed_may_pass_over(way: str, site: str) -> None:
+    suite = tried("--seed", SEED, "--way", way, "--site", site)
+    assert suite.returncode == 0, suite.stdout + suite.stderr
+
+
 class Mutant(NamedTuple):
     """A mistake, by an edit of one file, and what of the suite has to find it."""
 

@@ -115,6 +115,9 @@ class Runtime(Scene):
     keeps = False
     answering_since: float | None = 0.0
 
+    def at_hand(self, request: Request) -> Content | None:
+        return None
+
     async def ingest(self, request: Request, size: int) -> Ingest | None:
         return None
 
@@ -168,7 +171,7 @@ class Stage:
     def verifying_pull(self) -> Pull:
         return self._pull(verify_all=True)
 
-    def _pull(self, *, verify_all: bool) -> Pull:
+    def _pull(self, *, verify_all: bool, holds: bool = True) -> Pull:
         return Pull(
             self.store,
             self.peers,
@@ -178,6 +181,7 @@ class Stage:
             quarantine=self.quarantine,
             relayed=self.relayed,
             verify_all=verify_all,
+            holds=lambda _: holds,
         )
 
 
@@ -493,3 +497,34 @@ async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_wh
     request = BLOB.by_digest(Digest.of(LARGE)).in_part(ByteRange.starting_at(9_000_000))
     assert await read(await relaying.verifying_pull.open(request)) == LARGE[9_000_000:]
     assert relaying.upstream.asked == ["GET all"]
+
+
+@pytest.mark.parametrize(
+    ("client", "holds", "is_early"),
+    [("containerd/2.1.9", False, True), ("containerd/2.1.9", True, False), ("crane", False, False)],
+)
+async def test_a_runtime_that_was_told_what_a_tag_means_finds_what_it_lacks_at_hand(
+    relaying: Stage, client: str, holds: bool, is_early: bool
+) -> None:
+    config = {"mediaType": OCTET_STREAM, "digest": str(DIGEST), "size": len(DATA)}
+    manifest = json.dumps({"mediaType": OCI_MANIFEST, "config": config, "layers": []}).encode()
+
+    class Registry(Scene):
+        async def open(self, request: Request) -> Content:
+            content = await super().open(request)
+            return replace(content, descriptor=replace(content.descriptor, media_type=OCI_MANIFEST))
+
+    relaying.upstream = Registry("upstream", {DIGEST: DATA, Digest.of(manifest): manifest})
+    pull = relaying._pull(verify_all=False, holds=holds)
+    named = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), user_agent=client)
+    pull.named(named)
+    await asyncio.sleep(0.05)
+    assert len(relaying.upstream.asked) == 2 * is_early
+    assert await read(await pull.open(named)) == manifest
+    at_hand = pull.at_hand(replace(BLOB, user_agent=client))
+    if is_early:
+        assert (at_hand.source, await read(at_hand), len(relaying.upstream.asked)) == ("upstream", DATA, 2)
+        assert pull.at_hand(replace(BLOB, repository=Repository("other.test", "lib/app"))) is None
+    else:
+        assert at_hand is None
+    await pull.aclose()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from mirror.access.admission import Switched
-from mirror.access.policy import Policy, RegistryPolicy
+from mirror.access.policy import Authorize, Policy, RegistryPolicy
 from mirror.cluster.protection import Protection
 from mirror.content.listings import Listing, ListingRequest
 from mirror.content.source import Content, MemoryBody, Request, read_all
@@ -137,3 +137,13 @@ async def test_of_a_protected_registry_only_members_that_keep_to_that_are_given_
     await given.open(replace(BY_DIGEST, repository=Repository("docker.io", "library/nginx")))
     assert given.at_hand(replace(BY_DIGEST, protection=str(protection))) is not None
     assert len(everything.asked) == 3
+
+
+@pytest.mark.parametrize("authorize", list(Authorize))
+async def test_what_a_tag_means_is_fetched_early_unless_the_registry_is_asked_whom_to_let_in(
+    authorize: Authorize,
+) -> None:
+    sources, named = Everything(), []
+    policy = Policy(registries={"registry.test": RegistryPolicy(authorize=authorize)})
+    await gated(sources, sources, policy, named=named.append).resolve(BY_TAG)
+    assert named == ([] if authorize is Authorize.UPSTREAM else [BY_DIGEST])
