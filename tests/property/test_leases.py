@@ -101,6 +101,8 @@ class Coordinator(RuleBasedStateMachine):
                 self.passed_at = min(self.passed_at, self.now)
             if self.leader in lost and self.doubted_at is None:
                 self.doubted_at = self.now
+        elif self.leader == name and self.small_at is None and self.doubted_at is not None and offset < self.offset:
+            self.leader = self.done_at = self.doubted_at = None  # it came back with less than it had, and contends
         self.judge(name, claim, self.leases.answer(name, claim, self.now))
 
     @rule(name=members, offset=st.integers(0, 3))
