@@ -122,8 +122,13 @@ class Pull:
             return content.descriptor
 
     def named(self, request: Request) -> None:
-        """A client was told that a tag means this manifest. A runtime that lacks it will ask for it next."""
-        if request.user_agent.startswith(RUNTIMES) and not self._holds(request.digest) and self._is_shared(request):
+        """A client was told that a tag means this manifest. A runtime that lacks it will ask for it next.
+
+        Not for one that had to log in. containerd does so anew for the manifest; spared that, it would come for the
+        layers without credentials, and lead others to a refusal.
+        """
+        is_lacking = request.user_agent.startswith(RUNTIMES) and not self._holds(request.digest)
+        if is_lacking and request.authorization is None and self._is_shared(request):
             self._early.begin(partial(self._fetch_manifest_early, request), request.digest)
 
     def at_hand(self, request: Request) -> Content | None:

@@ -1,7 +1,7 @@
 """Small objects are fetched before their client asks for them: it will want what its image's manifest lists.
 
 A runtime downloads few objects at a time, and each costs it the way to the registry and back. So while it takes one,
-the small ones behind it come into the transfers of this node, where it finds them. That begins with the manifest, as
+the small ones behind it come into the transfers of this node, where it finds them. That may begin with the manifest, as
 soon as the runtime has been told what its tag means.
 
 What no client asks for in the end is little: few objects are looked at, and none behind as many large ones as keep a

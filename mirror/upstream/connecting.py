@@ -102,10 +102,12 @@ class Connector:
             await answer.begin()
             if not 200 <= answer.status < 300:
                 raise OSError(f"the proxy {proxy.origin.address} answered {answer.status}")
-            connection = new()
+            connection, tls = new(), await context
+            if transport.is_closing():
+                raise ConnectionResetError("the tunnel was closed")
             connection.connection_made(transport)
             secured = await asyncio.get_running_loop().start_tls(
-                transport, connection, await context, server_hostname=server.host.rstrip(".")
+                transport, connection, tls, server_hostname=server.host.rstrip(".")
             )
             if secured is None:
                 raise ConnectionResetError("the tunnel was closed")

@@ -500,11 +500,16 @@ async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_wh
 
 
 @pytest.mark.parametrize(
-    ("client", "holds", "is_early"),
-    [("containerd/2.1.9", False, True), ("containerd/2.1.9", True, False), ("crane", False, False)],
+    ("client", "login", "holds", "is_early"),
+    [
+        ("containerd/2.1.9", None, False, True),
+        ("containerd/2.1.9", None, True, False),
+        ("containerd/2.1.9", "Bearer a", False, False),
+        ("crane", None, False, False),
+    ],
 )
 async def test_a_runtime_that_was_told_what_a_tag_means_finds_what_it_lacks_at_hand(
-    relaying: Stage, client: str, holds: bool, is_early: bool
+    relaying: Stage, client: str, login: str | None, holds: bool, is_early: bool
 ) -> None:
     config = {"mediaType": OCTET_STREAM, "digest": str(DIGEST), "size": len(DATA)}
     manifest = json.dumps({"mediaType": OCI_MANIFEST, "config": config, "layers": []}).encode()
@@ -516,13 +521,13 @@ async def test_a_runtime_that_was_told_what_a_tag_means_finds_what_it_lacks_at_h
 
     relaying.upstream = Registry("upstream", {DIGEST: DATA, Digest.of(manifest): manifest})
     pull = relaying._pull(verify_all=False, holds=holds)
-    named = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), user_agent=client)
+    named = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), authorization=login, user_agent=client)
     pull.named(named)
     await asyncio.sleep(0.05)
     assert len(relaying.upstream.asked) == 2 * is_early
-    assert await read(await pull.open(named)) == manifest
     at_hand = pull.at_hand(replace(BLOB, user_agent=client))
     if is_early:
+        assert await read(await pull.open(named)) == manifest
         assert (at_hand.source, await read(at_hand), len(relaying.upstream.asked)) == ("upstream", DATA, 2)
         assert pull.at_hand(replace(BLOB, repository=Repository("other.test", "lib/app"))) is None
     else:

@@ -86,7 +86,7 @@ def test_what_the_source_gave_before_its_end_is_kept(take: Take, tmp_path: Path)
 
 
 def test_what_the_source_gave_before_it_failed_is_kept(take: Take, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_to_file, "PAUSE_BYTES_MIN", 1)
+    monkeypatch.setattr(socket_to_file, "FIRST_PAUSE_BYTES_MIN", 1)
     with pair() as (ours, theirs):
         theirs.sendall(b"x")
         time.sleep(0.05)
@@ -107,6 +107,7 @@ def test_no_thread_waits_for_a_source_that_is_slow(take: Take, monkeypatch: pyte
 
 
 def test_a_thread_waits_for_a_source_that_is_fast_but_not_for_long(take: Take, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket_to_file, "FIRST_PAUSE_BYTES_MIN", socket_to_file.PAUSE_BYTES_MIN)
     pauses = 0
     now = time.monotonic()
 
