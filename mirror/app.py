@@ -91,6 +91,7 @@ from mirror.prefetch.configured import follow_configuration
 from mirror.prefetch.in_use import ImagesInUse
 from mirror.prefetch.layers import Layers
 from mirror.prefetch.layout_puller import LayoutPuller
+from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pods import Lookups, PodPulls
 from mirror.prefetch.public import PublicImages
 from mirror.prefetch.questions import answer_members
@@ -131,7 +132,6 @@ if TYPE_CHECKING:
     from mirror.content.source import Source
     from mirror.doctor.own_problems import OwnProblems
     from mirror.oci import Reference, Repository
-    from mirror.prefetch.own_client import OwnClient
     from mirror.prefetch.pullers import Puller
     from mirror.settings.settings import Settings
     from mirror.stores import Store
@@ -501,21 +501,16 @@ def create_prefetching(
 ) -> list[Callable[[], Coroutine[Any, Any, None]]]:
     """What has this node's runtime fetch images before a pod needs them."""
     settings, store, wishes = agent.settings, agent.store, sources.wishes
-
-    async def open_client() -> OwnClient:
-        clients = await in_thread_or_here(import_module, "mirror.prefetch.own_client")
-        url = url_of(settings.client_address, settings.client_port)
-        client: OwnClient = clients.OwnClient(url, sources.upstream.token)
-        return client
+    client = OwnClient(url_of(settings.client_address, settings.client_port), sources.upstream.token)
 
     async def open_puller() -> Puller:
         if settings.store == CONTAINERD:
             runtimes = await in_thread_or_here(import_module, "mirror.prefetch.runtime_puller")
             puller: Puller = runtimes.RuntimePuller(
-                settings.containerd_socket, settings.containerd_content_dir, open_client, sources.pods.runtime_pulls
+                settings.containerd_socket, settings.containerd_content_dir, client, sources.pods.runtime_pulls
             )
             return puller
-        return LayoutPuller(await open_client(), store, settings.layout_dir, partial(meaning, agent))
+        return LayoutPuller(client, store, settings.layout_dir, partial(meaning, agent))
 
     arrivals = Arrivals(
         store, partial(meaning, agent), lambda digest: agent.node.holds(content_key(digest)), sources.journal.running

@@ -1,6 +1,7 @@
 """The answers of aiohttp, read as `mirror.content.streamed_body` reads those of a registry.
 
-aiohttp takes 10 MB of memory and a tenth of a second to load, so nothing that every agent needs imports from here.
+aiohttp takes 10 MB of memory and a tenth of a second to load, so an agent imports from here only for a seed
+that is a Lease or a page.
 """
 
 from __future__ import annotations

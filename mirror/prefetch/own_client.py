@@ -1,33 +1,35 @@
 """Fetches images through the agent's own client face, so that the rules, the herd and the log are those of a runtime.
 
-It gives one object at a time; where the bytes go is for the pullers. It loads an HTTP client, so agents import it when
-they need it.
+It gives one object at a time; where the bytes go is for the pullers.
 """
 
 from __future__ import annotations
 
 import base64
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
 from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlencode
 
-import aiohttp
-
-from mirror.content.aiohttp_response import CLIENT_ERRORS, open_response
 from mirror.content.http_response import OPENED, read_descriptor, reason
 from mirror.content.manifest import descriptors
 from mirror.content.platforms import is_for_here
 from mirror.content.source import Request, read_all, read_chunks
+from mirror.content.streamed_body import open_streamed
 from mirror.errors import UnavailableError
 from mirror.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind
 from mirror.prefetch.pods import OWN_CLIENT
 from mirror.prefetch.pullers import PullFailedError
+from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import Challenge
+from mirror.upstream.client import Client
+from mirror.upstream.proxies import Proxies
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
     from mirror.oci import Digest, Reference, Repository
     from mirror.prefetch.credentials import Login
+    from mirror.upstream.connection import Response
 
 SILENCE_S_MAX: Final = 30.0
 """The longest wait for an answer, and between its bytes."""
@@ -51,11 +53,9 @@ class OwnClient:
     @asynccontextmanager
     async def connect(self, repository: Repository, login: Login | None) -> AsyncGenerator[OwnConnection]:
         """A connection for the objects of one repository."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=SILENCE_S_MAX, sock_read=SILENCE_S_MAX)
-        async with aiohttp.ClientSession(
-            self._url, timeout=timeout, auto_decompress=False, headers={"User-Agent": OWN_CLIENT, "Accept": ACCEPT}
-        ) as session:
-            yield OwnConnection(session, repository, login, self._get_token)
+        client = Client(AddressGuard(lambda: [self._url]), Proxies(), connect_s=SILENCE_S_MAX, silence_s=SILENCE_S_MAX)
+        async with aclosing(client):
+            yield OwnConnection(client, self._url, repository, login, self._get_token)
 
 
 class OwnConnection:
@@ -63,12 +63,14 @@ class OwnConnection:
 
     def __init__(
         self,
-        session: aiohttp.ClientSession,
+        client: Client,
+        url: str,
         repository: Repository,
         login: Login | None,
         get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
     ) -> None:
-        self._session = session
+        self._client = client
+        self._url = url
         self.repository = repository
         self._login = login
         self._get_token = get_token
@@ -77,7 +79,7 @@ class OwnConnection:
     async def manifests(self, reference: Reference) -> list[Manifest]:
         """What describes an image for this platform: its index, if it has one, and its manifest."""
         request = Request(self.repository, Kind.MANIFEST, reference)
-        async with await self._get("HEAD", request) as response:
+        with closing(await self._get("HEAD", request)) as response:
             root = read_descriptor(request, response)
         if root is None:
             raise UnavailableError("the agent's own client port does not say what the name means")
@@ -95,20 +97,20 @@ class OwnConnection:
 
     async def _manifest(self, digest: Digest) -> bytes:
         request = Request(self.repository, Kind.MANIFEST, digest)
-        async with await self._get("GET", request) as response:
-            content = await open_response(request, response, "agent", SILENCE_S_MAX)
+        with closing(await self._get("GET", request)) as response:
+            content = await open_streamed(request, response, "agent", SILENCE_S_MAX)
             return await read_all(content.body, MANIFEST_BYTES_MAX)
 
     async def read(self, digest: Digest, start: int = 0) -> AsyncGenerator[bytes]:
         """The bytes of a blob from `start` on, in chunks."""
         request = Request(self.repository, Kind.BLOB, digest, ByteRange.starting_at(start) if start else None)
-        async with await self._get("GET", request) as response:
-            content = await open_response(request, response, "agent", SILENCE_S_MAX)
+        with closing(await self._get("GET", request)) as response:
+            content = await open_streamed(request, response, "agent", SILENCE_S_MAX)
             async with aclosing(read_chunks(content.body)) as chunks:
                 async for chunk in chunks:
                     yield chunk
 
-    async def _get(self, method: str, request: Request) -> aiohttp.ClientResponse:
+    async def _get(self, method: str, request: Request) -> Response:
         """An answer that has what was asked for."""
         response = await self._ask(method, request)
         if response.status == 401:  # at first, and when a token is too old
@@ -125,20 +127,24 @@ class OwnConnection:
             raise PullFailedError("the registry does not have it")
         raise UnavailableError(f"no source gives it now ({response.status})")
 
-    async def _ask(self, method: str, request: Request) -> aiohttp.ClientResponse:
-        path = f"/v2/{self.repository.name}/{request.kind.value}/{request.reference}"
-        headers = self._authorization | ({"Range": f"bytes={request.range.first}-"} if request.range else {})
+    async def _ask(self, method: str, request: Request) -> Response:
+        query = urlencode({"ns": self.repository.registry})
+        url = f"{self._url}/v2/{self.repository.name}/{request.kind.value}/{request.reference}?{query}"
+        headers = {"User-Agent": OWN_CLIENT, "Accept": ACCEPT} | self._authorization
+        headers |= {"Range": f"bytes={request.range.first}-"} if request.range else {}
         try:
-            return await self._session.request(method, path, params={"ns": self.repository.registry}, headers=headers)
-        except CLIENT_ERRORS as error:
+            return await self._client.request(method, url, list(headers.items()))
+        except (OSError, ValueError) as error:
             raise UnavailableError(f"the agent's own client port does not answer: {reason(error)}") from error
 
-    async def _authorize(self, refusal: aiohttp.ClientResponse) -> dict[str, str]:
+    async def _authorize(self, refusal: Response) -> dict[str, str]:
         """What the registry wants to see: a token, or else name and password themselves."""
         basic = None
         if self._login:
             secret = f"{self._login.username}:{self._login.password}"
             basic = f"Basic {base64.b64encode(secret.encode()).decode()}"
-        if challenge := Challenge.find(refusal.headers.items()):
+        if challenge := Challenge.find(
+            (name, each) for name in refusal.headers for each in refusal.headers.getall(name)
+        ):
             return {"Authorization": f"Bearer {await self._get_token(self.repository.registry, challenge, basic)}"}
         return {"Authorization": basic} if basic else {}

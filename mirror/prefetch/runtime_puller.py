@@ -29,7 +29,7 @@ from mirror.stores.containerd.client import EXPIRES_LABEL, connect
 from mirror.stores.containerd.runtime import NoCriError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping
     from pathlib import Path
 
     from mirror.prefetch.credentials import Login
@@ -62,7 +62,7 @@ log = logging.getLogger("mirror.prefetch")
 class RuntimePuller:
     """Works with the containerd that listens at `socket`; `content_dir` is where its content is seen, if not there.
 
-    `open_client` gives the agent's own client. `runtime_pulls` is called before containerd is told to pull.
+    `client` is the agent's own. `runtime_pulls` is called before containerd is told to pull.
     """
 
     disk_factor = 3.0
@@ -72,12 +72,12 @@ class RuntimePuller:
         self,
         socket: Path,
         content_dir: Path | None,
-        open_client: Callable[[], Awaitable[OwnClient]],
+        client: OwnClient,
         runtime_pulls: Callable[[], None],
     ) -> None:
         self._socket = socket
         self._content_dir = content_dir
-        self._open_client = open_client
+        self._client = client
         self._runtime_pulls = runtime_pulls
 
     async def directory(self) -> Path:
@@ -115,8 +115,7 @@ class RuntimePuller:
     async def _put_layers(self, containerd: Containerd, lease: str, image: str, login: Login | None) -> None:
         repository, reference = parse_image_name(image)
         try:
-            client = await self._open_client()
-            async with asyncio.timeout(PULL_S_MAX), client.connect(repository, login) as agent:
+            async with asyncio.timeout(PULL_S_MAX), self._client.connect(repository, login) as agent:
                 await put_layers(containerd, NAMESPACE, lease, agent, reference)
         except (SourceError, PullFailedError, ImportError, OSError, ValueError) as error:
             log.debug("%s: the runtime fetches what is missing: %s", image, error)

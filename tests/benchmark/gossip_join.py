@@ -116,7 +116,7 @@ async def hold(publish_port: int, router_port: int, members: int, keys_per_membe
 async def feed(node: Node, members: int, keys_per_member: int, distinct: int) -> None:
     """Let a node receive records and snapshots; what it would send on has no receiver."""
     rng = random.Random(1)
-    keys = [rng.randbytes(KEY_BYTES) for _ in range(distinct)]
+    keys = [b"\x01" + rng.randbytes(KEY_BYTES - 1) for _ in range(distinct)]  # as those of content are
     feeder = Sender("feeder", EPOCH)
     for number in range(members):
         member = Member(f"member{number:04}", EPOCH, "127.0.0.1", NOBODY_PORT, NOBODY_PORT)

@@ -97,7 +97,6 @@ async def measure(count: int, seconds: float) -> None:
                 async with session.get(f"{agent.url}/-/api/events"):
                     figure("CPU with an open page", 100 * await share_of_core(agent.pid, seconds), "%")
             figure("memory, resident", resident_bytes(agent.pid) / 1e6, "MB", MEMORY_BYTES_MAX / 1e6)
-            figure("of it to ask registries (aiohttp)", library_bytes("aiohttp") / 1e6, "MB")
             figure("more to ask containerd (grpc)", library_bytes("grpc, google.protobuf.empty_pb2") / 1e6, "MB")
 
 
