@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,8 @@ from mirror.content import cached_files
 from mirror.content.cached_files import open_cached, read_cached
 
 DATA = os.urandom(100_000)
-TRIES = 50
+TRIES = 1000
+MISSES_MAX = 40
 
 
 @pytest.fixture
@@ -49,24 +49,44 @@ def test_a_missing_file_and_a_link_are_errors_as_with_os_open(file: Path) -> Non
             assert error.errno == number  # noqa: PT017 - either is right
 
 
-def test_pages_that_are_not_in_memory_are_not_waited_for(file: Path) -> None:
-    with file.open("rb") as opened:
-        os.fsync(opened.fileno())
-        for _ in range(TRIES):  # a busy kernel may keep the pages, or have them again at once
-            os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            try:
-                if os.preadv(opened.fileno(), [bytearray(len(DATA))], 0, os.RWF_NOWAIT) < len(DATA):
-                    break
-            except OSError as error:
-                if error.errno != errno.EAGAIN:
-                    pytest.skip("this filesystem does not tell what is in memory")
-                break
-            time.sleep(0.02)
-        else:
-            pytest.skip("this filesystem keeps everything in memory")
-        assert read_cached(opened.fileno(), 0, len(DATA)) is None
-        opened.read()
+def kernel_has_it(descriptor: int) -> bool:
+    try:
+        return os.preadv(descriptor, [bytearray(len(DATA))], 0, os.RWF_NOWAIT) == len(DATA)
+    except BlockingIOError:
+        return False
+    except OSError:
+        pytest.skip("this filesystem does not tell what is in memory")
+
+
+def evict(descriptor: int) -> None:
+    os.pread(descriptor, len(DATA), 0)  # pages that are still being read ahead would stay
+    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def test_pages_that_are_in_memory_are_read(file: Path) -> None:
+    with file.open("rb") as opened:  # pages that are not yet written to the disk cannot be dropped
+        assert kernel_has_it(opened.fileno())
         assert read_cached(opened.fileno(), 0, len(DATA)) == DATA
+
+
+def test_pages_that_are_not_in_memory_are_not_waited_for(file: Path) -> None:
+    """A read that misses starts to read ahead, and a fast disk answers within the call, so no single read must miss.
+
+    The kernel's own call and ours take turns with the same chance. Ours must not hit while the other misses so often.
+    """
+    with file.open("rb") as opened:
+        descriptor, misses = opened.fileno(), 0
+        os.fsync(descriptor)
+        for _ in range(TRIES):
+            evict(descriptor)
+            misses += not kernel_has_it(descriptor)
+            evict(descriptor)
+            data = read_cached(descriptor, 0, len(DATA))
+            if data is None:
+                return
+            assert data == DATA
+            assert misses < MISSES_MAX, "it waits for the disk"
+    pytest.skip("this filesystem keeps everything in memory")
 
 
 @pytest.mark.parametrize("number", [errno.EAGAIN, errno.ENOSYS, errno.EPERM])
