@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from mirror.upstream.connecting import Connector, Route
+from mirror.upstream.connecting import LOGIN_WANTED, Connector, ProxyRefusedError, Route
 from mirror.upstream.connection import Connection, NoAnswerError, write_request
 from mirror.upstream.urls import Url
 
@@ -97,21 +97,24 @@ class Client:
         request = write_request(method, target, [*without(own, headers), *headers])
         if (idle := self._take(route)) is not None:
             try:
-                return await self._exchange(idle, method, request)
+                return await self._exchange(idle, route, method, request)
             except NoAnswerError:
                 pass
         connection = await self._connector.connect(route, lambda: Connection(self._keep, self._lost))
         if connection.is_open:
             self._open[connection] = route
-        return await self._exchange(connection, method, request)
+        return await self._exchange(connection, route, method, request)
 
-    async def _exchange(self, connection: Connection, method: str, request: bytes) -> Response:
+    async def _exchange(self, connection: Connection, route: Route, method: str, request: bytes) -> Response:
         response = connection.send(request, self._silence_s, has_body=method != "HEAD")
         try:
             await response.begin()
         except BaseException:
             response.close()
             raise
+        if response.status == LOGIN_WANTED and route.is_forwarded and route.proxy:
+            response.close()
+            raise ProxyRefusedError(route.proxy, response.status)
         return response
 
     def _proxy(self, url: Url) -> Url | None:

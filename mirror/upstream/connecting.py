@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 NEXT_ADDRESS_S: Final = 0.25
 """After so long the next address of a name is tried as well."""
+LOGIN_WANTED: Final = 407
+"""The one status that only a proxy gives (RFC 9110 section 15.5.8)."""
 
 
 class Route(NamedTuple):
@@ -47,6 +49,16 @@ class ConnectError(OSError):
     def __init__(self, origin: Origin, cause: OSError) -> None:
         super().__init__(f"no connection to {origin.address}: {cause}")
         self.host, self.port, self.os_error = origin.host, origin.port, cause
+
+
+class ProxyRefusedError(OSError):
+    """A proxy did not pass a request on, so the server has said nothing."""
+
+    def __init__(self, proxy: Url, status: int) -> None:
+        advice = ""
+        if status == LOGIN_WANTED:
+            advice = ": check the login in its URL" if proxy.login else ": add name:password@ to its URL"
+        super().__init__(f"the proxy {proxy.origin.address} answered {status}{advice}")
 
 
 class Connector:
@@ -101,7 +113,7 @@ class Connector:
         try:
             await answer.begin()
             if not 200 <= answer.status < 300:
-                raise OSError(f"the proxy {proxy.origin.address} answered {answer.status}")
+                raise ProxyRefusedError(proxy, answer.status)
             connection, tls = new(), await context
             if transport.is_closing():
                 raise ConnectionResetError("the tunnel was closed")

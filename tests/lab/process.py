@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 10.0
 COMMAND_TIMEOUT_S = 120.0
 LOG_TAIL_BYTES = 8_000
@@ -64,6 +65,20 @@ class Process:
                 stderr=log,
                 env=os.environ | self._environment,
             )
+
+    async def listening(self, host: str, port: int) -> None:
+        """Wait until it takes connections there. Raises `TimeoutError`."""
+        async with asyncio.timeout(START_TIMEOUT_S):
+            while True:
+                try:
+                    _, writer = await asyncio.open_connection(host, port)
+                except OSError:
+                    assert self.running, f"{self.name} ended: {self.log()}"
+                    await asyncio.sleep(0.02)
+                else:
+                    writer.close()
+                    await writer.wait_closed()
+                    return
 
     async def stop(self) -> None:
         """Ask it to end, and end it by force when it does not in time."""

@@ -20,9 +20,6 @@ if TYPE_CHECKING:
 
     from mirror.oci import Digest
 
-START_TIMEOUT_S = 10.0
-
-
 Scheme = Literal["basic", "bearer"]
 
 
@@ -61,10 +58,7 @@ class Registry:
     async def start(self) -> None:
         """Start it, or start it again where it was, with what it had; returns when it listens."""
         await self.process.start()
-        async with asyncio.timeout(START_TIMEOUT_S):
-            while not await _listens(*self._backend):
-                assert self.process.running, f"docker-registry ended: {self.process.log()}"
-                await asyncio.sleep(0.02)
+        await self.process.listening(*self._backend)
         await self._front.start()
 
     async def stop(self) -> None:
@@ -169,13 +163,3 @@ class Registry:
 
 def _join(address: tuple[str, int]) -> str:
     return f"{address[0]}:{address[1]}"
-
-
-async def _listens(host: str, port: int) -> bool:
-    try:
-        _, writer = await asyncio.open_connection(host, port)
-    except OSError:
-        return False
-    writer.close()
-    await writer.wait_closed()
-    return True

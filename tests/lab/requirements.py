@@ -19,6 +19,7 @@ PACKAGES = {
     "docker-registry": "docker-registry",
     "ip": "iproute2",
     "nft": "nftables",
+    "nginx": "nginx-light",
     "nsenter": "util-linux",
     "podman": "podman",
     "prometheus": "prometheus",
@@ -29,6 +30,7 @@ PACKAGES = {
     "systemctl": "systemd",
     "systemd-analyze": "systemd",
     "tc": "iproute2",
+    "tinyproxy": "tinyproxy-bin",
     "umount": "mount",
     "unshare": "util-linux",
 }

@@ -292,4 +292,7 @@ async def test_failures_are_told_in_words():
     assert await told(f"http://{HOST}:{port}") == f"the connection to {HOST}:{port} was refused"
     assert "SOCKS" in await told("https://registry.test", f"socks5://{HOST}:{port}")
     async with scripted(answering("407 Who?", ["Content-Length: 0"])) as proxy:
-        assert await told("https://registry.test", proxy.url) == f"the proxy {proxy.url[7:]} answered 407"
+        refused, with_login = f"the proxy {proxy.url[7:]} answered 407", proxy.url.replace("//", "//a:b@")
+        for url in ("https://registry.test", "http://registry.test"):
+            assert await told(url, proxy.url) == f"{refused}: add name:password@ to its URL"
+            assert await told(url, with_login) == f"{refused}: check the login in its URL"
