@@ -26,7 +26,7 @@ from tests.benchmark.measure import (
     server,
     workshop,
 )
-from tests.benchmark.small_cluster import ASKED, HOLDER, REGISTRY_PORT, agents
+from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, REGISTRY_PORT, agents
 
 MIRROR, GO, NGINX, SOURCE = "skvaller", "Go ReverseProxy", "nginx proxy_pass", "no relay"
 SOURCE_PORT = REGISTRY_PORT + 1
@@ -50,8 +50,7 @@ def main(rounds: int, other: Path | None) -> None:
     with workshop() as directory, contextlib.ExitStack() as stack:
         content = directory / "content"
         digest = make_blob(content, GIGABYTE, 1)
-        # As podman asks. What containerd asks for again and again without keeping it, an agent takes for corrupt.
-        path = f"/v2/registry.test/lib/app/blobs/{digest}"
+        path = PATH.format(digest)
         location = f"rewrite sha256:(.*)$ /$1 break; root {content}/blobs/sha256;"
         source = stack.enter_context(nginx(SOURCE, SOURCE_PORT, directory, location))
         upstream = f"upstream source {{ server 127.0.0.1:{SOURCE_PORT}; keepalive 16; }}"

@@ -5,20 +5,26 @@ from __future__ import annotations
 import contextlib
 import http.client
 import secrets
+import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from mirror.oci import Digest
 from tests.benchmark.measure import Server, server
 
 HOLDER, ASKED = 0, 1
 REGISTRY_PORT = 9001
 KNOWN_S = 30.0
+PATH = "/v2/registry.test/lib/app/blobs/{}"
+"""As podman asks. What containerd asks for again and again without keeping it, an agent takes for corrupt."""
 
 
 @contextlib.contextmanager
-def agents(home: Path, code: Path, port: int, *, count: int, pairs: int) -> Iterator[list[Server]]:
+def agents(
+    home: Path, code: Path, port: int, *, count: int, pairs: int, settings: Mapping[str, object] | None = None
+) -> Iterator[list[Server]]:
     """Agents of the code in a checkout, with `content0` and so on in `home`; the one that is asked knows of `pairs`."""
     (home / "secret").touch(mode=0o600)
     (home / "secret").write_text(secrets.token_hex(32))
@@ -40,6 +46,7 @@ def agents(home: Path, code: Path, port: int, *, count: int, pairs: int) -> Iter
                 "containerd-content-dir": home / f"content{number}",
                 "registries": f"registry.test=http://127.0.0.1:{REGISTRY_PORT}",
             }
+            flags |= settings or {}
             words = [str(word) for flag, value in flags.items() for word in (f"--{flag}", value)]
             shell = f'cd /; PYTHONPATH="$0" PYTHONSAFEPATH=1 exec "$@" 2>"{home}/log{number}"'
             command = ("sh", "-c", shell, code, sys.executable, "-m", "mirror", "serve", *words)
@@ -49,6 +56,11 @@ def agents(home: Path, code: Path, port: int, *, count: int, pairs: int) -> Iter
             assert time.monotonic() < deadline, "the agents do not know each other"
             time.sleep(0.1)
         yield started
+
+
+def warm(content: Path, digest: Digest) -> None:
+    """Bring a blob into the page cache, from which some machines soon drop what is not used."""
+    subprocess.run(["cat", content / "blobs" / "sha256" / digest.hex], check=True, stdout=subprocess.DEVNULL)
 
 
 def known_pairs(port: int) -> float:

@@ -1,18 +1,21 @@
-"""Fetching a 1 GB blob as a transfer, for one reader and for eight, against Go's reverse proxy.
+"""A real agent fetches a blob of 1 GB, for one reader and for eight, against Go's reverse proxy.
 
     python -m tests.benchmark.transfers [--rounds N]
 
-A transfer spools what it fetches, so that its source is asked once; Go fetches once for each reader. Needs root, gcc,
-go and nginx.
+The agent asks its source once and spools what comes; Go fetches once for each reader. For a single reader it passes
+on a peer's bytes without the spool. The CPU is that of the side that fetches. Needs root, gcc, go and nginx.
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
+import contextlib
+import time
 
+from mirror.transfers.transfer import LINGER_S
 from tests.benchmark.measure import (
     GIGABYTE,
+    ROOT,
     Report,
     Server,
     compare,
@@ -25,9 +28,10 @@ from tests.benchmark.measure import (
     server,
     workshop,
 )
+from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, REGISTRY_PORT, agents, warm
 
 PEER, UPSTREAM, GO = "transfer from a peer", "transfer from upstream", "Go ReverseProxy"
-SOURCE = "http://127.0.0.1:9001"
+SPOOL = {"spool-bytes-max": "4G"}
 CASES = [  # name, readers, downloads a round, throughput and CPU per byte as shares of Go's
     ("1 GB, one reader", 1, 1, 1.1, 1.0),
     ("1 GB, eight readers", 8, 8, 2.5, 0.4),
@@ -37,31 +41,34 @@ CASES = [  # name, readers, downloads a round, throughput and CPU per byte as sh
 def main(rounds: int) -> None:
     """Measure and report."""
     report = Report()
-    with workshop() as directory:
-        client, proxy = compile_c("download", directory), compile_go(directory)
-        layout = directory / "layout"
-        digest = make_blob(layout, GIGABYTE, 1)
-        (directory / "v2/lib/app").mkdir(parents=True)
-        (directory / "v2/lib/app/blobs").symlink_to(layout / "blobs" / "sha256")
-        (layout / "blobs" / "sha256" / str(digest)).symlink_to(digest.hex)
-        path = f"/v2/lib/app/blobs/{digest}?ns=registry.test"
-        face = (sys.executable, "-m", "tests.benchmark.transfer_face")
-        with (
-            nginx("source", 9001, directory, f"root {directory};"),
-            server(PEER, 9002, *face, "9002", directory, SOURCE, "peer") as from_peer,
-            server(UPSTREAM, 9003, *face, "9003", directory, SOURCE, "upstream") as from_upstream,
-            server(GO, 9004, proxy, "127.0.0.1:9004", SOURCE) as go,
-        ):
-            for name, connections, downloads, rate, cpu in CASES:
+    with workshop() as directory, contextlib.ExitStack() as stack:
+        client, content = compile_c("download", directory), directory / "content"
+        digest = make_blob(content, GIGABYTE, 1)
+        location = f"rewrite sha256:(.*)$ /$1 break; root {content}/blobs/sha256;"
+        stack.enter_context(nginx("source", REGISTRY_PORT, directory, location))
+        proxy = server(GO, 9004, compile_go(directory), "127.0.0.1:9004", f"http://127.0.0.1:{REGISTRY_PORT}")
+        sides = [stack.enter_context(proxy)]
+        for port, name in ((10_000, PEER), (10_100, UPSTREAM)):
+            home = directory / str(port)
+            home.mkdir()
+            if name == PEER:
+                (home / f"content{HOLDER}").symlink_to(content)
+            pair = stack.enter_context(agents(home, ROOT, port, count=2, pairs=int(name == PEER), settings=SPOOL))
+            pair[ASKED].name = name
+            sides.append(pair[ASKED])
+        for name, connections, downloads, rate, cpu in CASES:
 
-                def run(each: Server) -> tuple[float, float]:
-                    return download(client, each, path, connections, downloads)  # noqa: B023 (called here)
+            def run(each: Server) -> tuple[float, float]:
+                if each is sides[0]:
+                    time.sleep(LINGER_S + 1)  # or the next round is answered from the spool
+                warm(content, digest)
+                return download(client, each, PATH.format(digest), connections, downloads)  # noqa: B023 (called here)
 
-                figures = compare([go, from_peer, from_upstream], rounds, run)
-                report.figures(name, figures)
-                ours, theirs = figures[PEER], figures[GO]
-                report.at_least("throughput, of Go's", ours.gb_per_s / theirs.gb_per_s, rate)
-                report.at_most("CPU per byte, of Go's", ours.cpu_s_per_gb / theirs.cpu_s_per_gb, cpu)
+            figures = compare(sides, rounds, run)
+            report.figures(name, figures)
+            ours, theirs = figures[PEER], figures[GO]
+            report.at_least("throughput, of Go's", ours.gb_per_s / theirs.gb_per_s, rate)
+            report.at_most("CPU per byte, of Go's", ours.cpu_s_per_gb / theirs.cpu_s_per_gb, cpu)
     report.end()
 
 
