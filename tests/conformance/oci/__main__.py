@@ -24,7 +24,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
-from mirror.oci import Repository
+from mirror.oci import SMALL_BYTES_MAX, Repository
 from tests.conformance.oci.naming import LOOPBACK, REGISTRY
 from tests.conformance.oci.published import Published, published
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, eventually, tag_pages
@@ -204,11 +204,13 @@ class Suite:
     async def _passes(self, run: Run, form: str) -> bool:
         before = await _given(run.agent)
         report = await self._report(run.agent, form)
-        sources = {source for source, bytes_given in (await _given(run.agent) - before).items() if bytes_given}
+        given = await _given(run.agent) - before
+        sources = set(given - self._from_anywhere())
         outcomes = _outcomes(report)
         total = Counter(outcome for _, outcome in outcomes.elements())
         counts = ", ".join(f"{number} {outcome}" for outcome, number in sorted(total.items()))
-        sys.stdout.write(f"{run.title}, {form}: {counts}; bytes from {', '.join(sorted(sources))}\n")
+        amounts = ", ".join(f"{number:,} from {source}" for source, number in sorted(given.items()))
+        sys.stdout.write(f"{run.title}, {form}: {counts}; bytes: {amounts}\n")
         for (name, outcome), number in outcomes.items():
             if outcome == "Disabled":
                 self.left_out[name] = number
@@ -221,6 +223,14 @@ class Suite:
         if not passed:
             sys.stdout.write(report)
         return passed
+
+    def _from_anywhere(self) -> Counter[str]:
+        """Bytes that need no holder: every agent knows the empty config, and coordinators hand over the smallest."""
+        blobs = self.things.blobs.values()
+        return Counter(
+            store=sum(len(data) for data in blobs if data == b"{}"),
+            peer=sum(len(data) for data in blobs if len(data) <= SMALL_BYTES_MAX),
+        )
 
     async def _report(self, agent: Agent, form: str) -> str:
         runner, repository = FORMS[form]
