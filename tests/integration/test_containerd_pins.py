@@ -60,9 +60,8 @@ async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIter
 async def add_discarding_node(lab: Lab) -> Node:
     """A node whose containerd discards unpacked layers.
 
-    A pin has to come before the next collection, and these pulls take less than 0.1 s. So they meet neither the
-    collection that containerd makes 0.1 s after its start, nor a store that is just setting up watches for new
-    directories.
+    It is as after an earlier pull: the blobs' directory is there, and garbage was collected once. Else a pull of under
+    0.1 s may lose its layer before the pin comes.
     """
     (node,) = await lab.add_nodes(1)
     (node.content_dir / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)

@@ -15,6 +15,7 @@ from mirror.content.cached_files import open_cached, read_cached
 DATA = os.urandom(100_000)
 TRIES = 1000
 MISSES_MAX = 40
+"""With equal chances, the other call misses so often before ours does once in about 2**40 runs."""
 
 
 @pytest.fixture
