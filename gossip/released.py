@@ -37,7 +37,8 @@ class FormerPaths(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Give it all that the module has that took its place, for those who look through its names."""
         former, now = module.__name__, import_module(self._modules[module.__name__])
-        vars(module).update({name: value for name, value in vars(now).items() if not name.startswith("__")})
+        kept = (name for name in vars(now) if not name.startswith("__") and f"{former}.{name}" not in self._names)
+        vars(module).update({name: vars(now)[name] for name in kept})
         vars(module).update(__getattr__=self.names_of(former), __name__=now.__name__)
 
     def names_of(self, former: str) -> Callable[[str], object]:

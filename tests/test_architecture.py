@@ -11,6 +11,7 @@ ROOT = Path(__file__).parent.parent
 GENERATED = ROOT / "mirror" / "stores" / "containerd" / "api"
 
 MIRROR = """
+    retired
     __main__ cli commands app doctor demo live_settings page local_api prefetch installation runtimes seeds settings
     access pull herd registry peers transfers cluster observability stores server upstream content swarm oci errors
     error_words ticks version released
