@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parent.parent.parent
 BOOT_TIMEOUT_S = 30.0
 CGROUPS = Path("/sys/fs/cgroup")
+DOCKER_CONTROLLERS = ("devices", "freezer")
+"""What Docker needs where cgroups are of version 1."""
 
 SCRIPT = r"""
 set -e
@@ -35,6 +37,7 @@ number=0
 for each in $SEEN; do
     mkdir "opt/seen$number" && mount --bind "$each" "opt/seen$number" && number=$((number + 1))
 done
+if [ -n "$DOCKER" ]; then mkdir opt/docker && mount --bind -o ro "$DOCKER" opt/docker; fi
 mkdir -p opt/skvaller/bin "opt/skvaller/lib/$PYTHON/site-packages"
 ln -s "/opt/seen0/bin/$PYTHON" opt/skvaller/bin/python
 echo 'home = /opt/seen0/bin' > opt/skvaller/pyvenv.cfg
@@ -53,14 +56,17 @@ mount -t tmpfs -o mode=755 tmpfs dev
 for each in null zero full random urandom tty; do touch "dev/$each" && mount --bind "/dev/$each" "dev/$each"; done
 mkdir dev/pts dev/shm && ln -s /proc/self/fd dev/fd && ln -s pts/ptmx dev/ptmx
 touch dev/console && mount --bind "$CONSOLE" dev/console
-for each in run tmp var/lib/containerd; do mkdir -p "$each" && mount -t tmpfs tmpfs "$each"; done
+for each in run tmp var/lib/containerd var/lib/docker; do mkdir -p "$each" && mount -t tmpfs tmpfs "$each"; done
 if [ -d /sys/fs/cgroup/systemd ]; then
     mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
     mkdir sys/fs/cgroup/systemd && mount -t cgroup -o none,name=systemd cgroup sys/fs/cgroup/systemd
+    for each in $CONTROLLERS; do
+        mkdir "sys/fs/cgroup/$each" && mount -t cgroup -o "$each" cgroup "sys/fs/cgroup/$each"
+    done
 else
     mount -t cgroup2 cgroup2 sys/fs/cgroup
 fi
-rm -rf etc/systemd/system/*.wants etc/containerd etc/skvaller var/lib/skvaller usr/local/bin/skvaller
+rm -rf etc/systemd/system/*.wants etc/containerd etc/docker etc/skvaller var/lib/skvaller usr/local/bin/skvaller
 : > etc/machine-id
 echo "$NAME" > etc/hostname && rm -f etc/resolv.conf && echo nameserver 127.0.0.1 > etc/resolv.conf
 mkdir before && pivot_root . before && umount --lazy /before && rmdir /before
@@ -101,22 +107,28 @@ class Booted:
 
 
 @asynccontextmanager
-async def booted(node: Node) -> AsyncIterator[Booted]:
-    """Boot a machine in the network namespace of a node that has no containerd. It gets that of its own Debian."""
+async def booted(node: Node, docker: Path | None = None) -> AsyncIterator[Booted]:
+    """Boot a machine in the network namespace of a node that has no containerd. It gets that of its own Debian.
+
+    `docker` is a directory to mount at /opt/docker (`tests.lab.docker`).
+    """
     require("systemctl", "unshare", root=True)
     place, console = node.directory / "booted", node.directory / "console.log"
     place.mkdir()
     console.touch()
     packages = [Path(each) for each in sys.path if Path(each).name == "site-packages"]
     seen = [Path(sys.base_prefix), ROOT, *packages]
+    controllers = [each for each in DOCKER_CONTROLLERS if docker and (CGROUPS / each).is_dir()]
     environment = {
+        "DOCKER": str(docker or ""),
+        "CONTROLLERS": " ".join(controllers),
         "NAME": node.name,
         "PLACE": str(place),
         "CONSOLE": str(console),
         "SEEN": " ".join(map(str, seen)),
         "PYTHON": "python{}.{}".format(*sys.version_info),
     }
-    groups = _make_groups(node.namespace)
+    groups = _make_groups(node.namespace, controllers)
     kinds = ("--mount", "--pid", "--cgroup", "--uts", "--ipc", "--fork", "--kill-child", "--propagation=private")
     enter = "".join(f"echo $$ > {group}/cgroup.procs && " for group in groups)
     script = f'{enter}exec unshare {" ".join(kinds)} sh -c "$SCRIPT"'
@@ -132,9 +144,9 @@ async def booted(node: Node) -> AsyncIterator[Booted]:
         await asyncio.gather(*map(_remove, groups))
 
 
-def _make_groups(name: str) -> list[Path]:
-    """A cgroup for the machine in each hierarchy that its systemd uses."""
-    first = [CGROUPS / each for each in ("systemd", "unified") if (CGROUPS / each).is_dir()] or [CGROUPS]
+def _make_groups(name: str, controllers: list[str]) -> list[Path]:
+    """A cgroup for the machine in each hierarchy that its systemd uses, and in those of the `controllers`."""
+    first = [CGROUPS / each for each in ("systemd", "unified", *controllers) if (CGROUPS / each).is_dir()] or [CGROUPS]
     for each in first:
         (each / name).mkdir(exist_ok=True)
     return [each / name for each in first]

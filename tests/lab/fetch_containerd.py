@@ -46,7 +46,9 @@ def find(name_or_directory: str) -> Path:
 def fetch(name: str) -> Path:
     """Get one containerd, unless it is there already; returns the directory of its programs. Raises `FetchError`."""
     assert name in NAMES
-    cached(f"containerd/{name}", _build if name == NEWEST else lambda work: _unpack(work, name))
+    cached(
+        f"containerd/{name}", _build if name == NEWEST else lambda work: unpack(work, name, "containerd") / "usr/bin"
+    )
     return find(name)
 
 
@@ -78,8 +80,8 @@ def main() -> int:
     return 0
 
 
-def _unpack(work: Path, suite: str) -> Path:
-    """Download Debian's package of a release with lists of its own, so that the machine's stay as they are."""
+def unpack(work: Path, suite: str, *packages: str) -> Path:
+    """Download packages of a Debian release and unpack them into one tree. The machine's package lists stay."""
     sources = work / "debian.sources"
     sources.write_text(
         f"Types: deb\nURIs: {_debian_archive()}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n"
@@ -96,10 +98,10 @@ def _unpack(work: Path, suite: str) -> Path:
     ]
     apt = ("apt-get", "--quiet", *(f"--option={option}" for option in options))
     run(*apt, "update")
-    run(*apt, "download", "containerd", directory=work)
-    (package,) = work.glob("containerd_*.deb")
-    run("dpkg", "--extract", package, work / "unpacked")
-    return work / "unpacked" / "usr" / "bin"
+    run(*apt, "download", *packages, directory=work)
+    for package in work.glob("*.deb"):
+        run("dpkg", "--extract", package, work / "unpacked")
+    return work / "unpacked"
 
 
 def _debian_archive() -> str:
