@@ -207,7 +207,7 @@ def _configure_file(file: Path, mirror: Mirror, mode: Mode) -> Change:
             _put_back(file, base, made)
         return Change(file, Action.SKIPPED, skipped)
     if mirror.url in (hosts_of(base) or ()):
-        return Change(file, Action.UNCHANGED, "it names the mirror already, and not by our hand")
+        return Change(file, Action.UNCHANGED, "it already lists the mirror")
     new = with_block(base, mirror, made, first=mode is not Mode.APPEND)
     if new == old:
         return Change(file, Action.UNCHANGED)

@@ -4,7 +4,12 @@ containerd asks the hosts of a hosts.toml in the order of their tables, so our b
 table, or to the end, and keeps to two comment lines that mark it. What containerd will read is compared with what it
 read before: the only difference may be our host, in its place. Nothing here does I/O.
 
-Source: containerd docs/hosts.md, and core/remotes/docker/config/hosts.go for the order.
+The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So where
+our host is the only one, the block has `server = ""`, which other builds of containerd treat as absent. A file that
+lists other hosts gets no such key: leaving it out is how K3s forbids the registry.
+
+Source: containerd docs/hosts.md, and core/remotes/docker/config/hosts.go for the order; the same file in
+k3s-io/containerd (`parseHostsFile`).
 """
 
 from __future__ import annotations
@@ -57,14 +62,18 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
     if text.startswith(BYTE_ORDER_MARK):  # it stays the first character
         return BYTE_ORDER_MARK + with_block(text[1:], mirror, made, first=first)
     before = _parse(text, "it is not valid TOML")
-    position = _first_table(text) if first else len(text)
-    server = mirror.server if made.file and "server" not in before else None
-    gap = "" if position == 0 or text[position - 1] == "\n" else "\n"
-    result = text[:position] + gap + _block(mirror.url, server, made, added_line_end=bool(gap)) + text[position:]
-    after = _parse(result, "it would not be valid TOML with the mirror's block")
     hosts = before.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
+    server = mirror.server if made.file else None
+    if "server" in before:
+        server = None
+    elif not hosts:
+        server = server or ""
+    position = _first_table(text) if first or not hosts else len(text)  # `server` has to come before all tables
+    gap = "" if position == 0 or text[position - 1] == "\n" else "\n"
+    result = text[:position] + gap + _block(mirror.url, server, made, added_line_end=bool(gap)) + text[position:]
+    after = _parse(result, "it would not be valid TOML with the mirror's block")
     ours = {mirror.url: {"capabilities": list(CAPABILITIES)}}
     expected = {**before, "host": {**ours, **hosts}}
     if server is not None:
@@ -89,7 +98,7 @@ def without_block(text: str) -> tuple[str, Created | None]:
     if not begins and not ends:
         return text, None
     if len(begins) != 1 or len(ends) != 1 or begins[0].end() > ends[0].start():
-        raise HostsTextError("the lines that mark the mirror's block are damaged; take the block out by hand")
+        raise HostsTextError("the lines that mark the mirror's block are damaged; remove the block by hand")
     (begin,), (end,) = begins, ends
     above, below = text[: begin.start()], text[end.end() :]
     if begin["line_end"] and not below:
