@@ -18,6 +18,7 @@ Source: containerd, cmd/containerd/server/config (1.x: services/server/config), 
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from glob import glob
 from pathlib import Path
@@ -74,7 +75,6 @@ class Effective:
 
 def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
     """The file and all that it imports, in the order in which containerd reads them. Raises `ConfigFileError`."""
-    globs_at_root = version < (1, 6, 29) or (1, 7) <= version < (1, 7, 16)
     documents: list[tuple[Path, Table]] = []
     pending = [file]
     seen = set()
@@ -88,11 +88,23 @@ def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
         document = _read(path)
         documents.append((path, document))
         for pattern in document.get("imports") or ():
-            # Older ones look for patterns where they were started, which is the root when an init system did it.
-            base = Path("/") if globs_at_root and "*" in pattern else path.parent
-            place = str(base / str(pattern))
-            pending += [Path(found) for found in sorted(glob(place))] if "*" in place else [Path(place)]  # noqa: PTH207
+            place = str(_import_path(path, pattern, version))
+            found = sorted(glob(place, include_hidden=True)) if "*" in pattern else [place]  # noqa: PTH207
+            pending += map(Path, found)
     return documents
+
+
+def is_imported(path: Path, file: Path, imports: Sequence[str], version: Version) -> bool:
+    """Whether the `imports` of `file` include `path`, which need not exist yet. A `*` does not match a slash."""
+    places = (_import_path(file, pattern, version) for pattern in imports)
+    return any(len(place.parts) == len(path.parts) and path.match(str(place)) for place in places)
+
+
+def _import_path(file: Path, pattern: str, version: Version) -> Path:
+    # Older versions expand patterns in their working directory, which is the root under an init system.
+    globs_at_root = version < (1, 6, 29) or (1, 7) <= version < (1, 7, 16)
+    base = Path("/") if globs_at_root and "*" in pattern else file.parent
+    return Path(os.path.normpath(base / pattern))
 
 
 def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effective:

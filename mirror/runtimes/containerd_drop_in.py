@@ -11,8 +11,8 @@ out again, byte for byte. containerd reads all of this when it starts.
 from __future__ import annotations
 
 import re
-from fnmatch import fnmatchcase
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.runtimes.atomic_files import (
@@ -21,19 +21,19 @@ from mirror.runtimes.atomic_files import (
     FileTextError,
     create,
     guarded,
+    is_rehearsed,
     missing_directories,
     read,
     remove,
     replace,
 )
-from mirror.runtimes.containerd_config import IMAGES, OLDER, OLDEST, effective
+from mirror.runtimes.containerd_config import IMAGES, OLDER, OLDEST, ConfigFileError, effective, is_imported, load
 from mirror.runtimes.toml_text import key_text, value_text
 from mirror.settings.plain_text import BYTE_ORDER_MARK
 from mirror.settings.toml_lines import TOML_ERRORS, parse_toml
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from mirror.runtimes.containerd_config import Table, Version
 
@@ -54,11 +54,21 @@ def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, conf
 
 
 def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
-    """Write the drop-in and import it; `documents` are the file and its imports, as this containerd reads them."""
+    """Write the drop-in and import it; `documents` are the file and its imports, as this containerd reads them.
+
+    The result is a failure if the drop-in has no effect. A new one is then removed again.
+    """
     drop_in = file.parent / NAME
     others = [(path, document) for path, document in documents if path != drop_in]
     written = guarded(drop_in, partial(_write, drop_in, others, version, config_path))
-    return [written] if written.failed else [written, guarded(file, partial(_import, file, drop_in, others, version))]
+    if written.failed:
+        return [written]
+    imported = guarded(file, partial(_import, file, drop_in, others, version))
+    if imported.failed or is_rehearsed() or not (reason := _why_no_effect(file, version, config_path)):
+        return [written, imported]
+    if written.action is Action.CREATED:
+        disable(file)
+    return [Change(drop_in, Action.FAILED, reason)]
 
 
 def is_enabled(file: Path) -> bool:
@@ -72,6 +82,24 @@ def disable(file: Path) -> list[Change]:
     # The import goes first: containerd does not start when a file that is imported is not there.
     changes = [guarded(file, partial(_end_import, file)), guarded(drop_in, partial(_remove, drop_in))]
     return [change for change in changes if change.action is not Action.UNCHANGED]
+
+
+def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
+    """Why containerd would not use `config_path` with the files as they are now; empty if it would."""
+    try:
+        documents = load(file, version)
+    except ConfigFileError as error:
+        return str(error)
+    wanted = tuple(Path(path) for path in str(config_path).split(":") if path)
+    # The file with the last word is the last one without which the result would be different.
+    results = [effective(documents[: count + 1], version).config_path for count in range(len(documents))]
+    if results[-1] == wanted:
+        return ""
+    last = max((index for index in range(1, len(results)) if results[index] != results[index - 1]), default=0)
+    return (
+        f"{documents[last][0]} overrides it; set config_path = {value_text(str(config_path))} in "
+        f"[plugins.{key_text(_table(documents, version))}.registry] of that file and restart containerd"
+    )
 
 
 def _version_of(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
@@ -91,7 +119,7 @@ def _table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
 def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
     old = read(drop_in)
     if old is not None and not old.startswith(_MADE):
-        raise FileTextError("it is there, and not by our hand")
+        raise FileTextError("the file exists and Skvaller did not write it; move it away")
     table = _table(others, version)
     plugin: dict[str, Any] = {"registry": {}}
     if version < (2, 0):
@@ -129,7 +157,7 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
         return Change(file, Action.CREATED)
     before = _parse(text)
     imports = [str(each) for each in before.get("imports") or ()]
-    if any(fnmatchcase(str(drop_in), str(file.parent / each)) for each in imports):
+    if is_imported(drop_in, file, imports, version):
         return Change(file, Action.UNCHANGED)
     line = _IMPORTS.search(text)
     if "imports" in before and (line is None or "\n" not in line[0]):
@@ -152,7 +180,7 @@ def _end_import(file: Path) -> Change:
         return Change(file, Action.UNCHANGED)
     block = _BLOCK.search(text)
     if block is None:
-        raise FileTextError("the lines that mark our import are damaged; take it out by hand")
+        raise FileTextError("the comments that mark Skvaller's import are damaged; remove the import by hand")
     rest = text[: block.start()] + (block["before"] or "") + text[block.end() :]
     if not rest and "version" in block[0]:
         remove(file, 0)

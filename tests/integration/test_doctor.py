@@ -262,6 +262,24 @@ def test_a_table_that_this_containerd_does_not_read_is_named(tmp_path: Path) -> 
     assert others not in found.misplaced[0]
 
 
+@pytest.mark.parametrize(
+    ("imports", "overridden"),
+    [(["*.toml"], False), (["conf.d/*.toml"], False), (["later.conf"], False), (["conf.d/*.toml", "later.conf"], True)],
+)
+async def test_enabling_hosts_files_has_an_effect_or_fails_and_names_the_file(
+    tmp_path: Path, imports: list[str], overridden: bool
+) -> None:
+    file, later = tmp_path / "config.toml", tmp_path / "later.conf"
+    text = f"version = 2\nimports = {json.dumps([f'{tmp_path}/{each}' for each in imports])}\n"
+    file.write_text(text)
+    later.write_text(f'version = 2\n[{OLDER}.registry]\nconfig_path = "/other"\n')
+    changes = enable(file, load(file, containerd()), containerd(), Path("/wanted"))
+    assert ("/wanted" in await run("containerd", "--config", file, "config", "dump")) != overridden
+    assert [f"{later} overrides it" in change.detail for change in changes if change.failed] == [True] * overridden
+    if overridden:
+        assert (file.read_text(), sorted(tmp_path.iterdir())) == (text, [file, later])
+
+
 async def test_containerd_keeps_its_other_settings_when_it_is_made_to_read_hosts_files(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_text(
