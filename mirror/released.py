@@ -159,6 +159,7 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.upstream.{name}": f"mirror.upstream.refusals.{name}"
         for name in ("REFUSAL_BYTES_MAX", "RELAYED_HEADERS", "RETRY_S", "RETRY_S_MAX")
     },
+    "mirror.upstream.connection.write_request": "mirror.http1.messages.write_request",
     "mirror.upstream.REDIRECTS_MAX": "mirror.upstream.client.REDIRECTS_MAX",
     "mirror.trail.read_member": "mirror.peers.headers.read_member",
 }

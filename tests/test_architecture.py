@@ -13,8 +13,8 @@ GENERATED = ROOT / "mirror" / "stores" / "containerd" / "api"
 MIRROR = """
     retired
     __main__ cli commands app doctor demo live_settings page local_api prefetch installation runtimes seeds settings
-    access pull herd registry peers transfers cluster observability stores server upstream content swarm oci errors
-    error_words ticks version released
+    access pull herd registry peers transfers cluster observability stores server upstream http1 content swarm oci
+    errors error_words ticks tls version released
 """
 GOSSIP = "planning simulation simulated_network node network protocol wire state"
 ORDER = {"mirror": MIRROR.split(), "gossip": GOSSIP.split()}

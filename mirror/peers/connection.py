@@ -21,9 +21,13 @@ from mirror.errors import UnavailableError
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Callable
+    from contextlib import AbstractAsyncContextManager
 
     from mirror.content.pieces import Piece
+
+    Timeout = Callable[[float], AbstractAsyncContextManager[object]]
+    """Like `asyncio.timeout`."""
 
 CONNECT_S: Final = 1.0
 HANDSHAKE_S: Final = 2.0
@@ -55,7 +59,6 @@ class Connection(Protocol):
     place: Place
     used: bool
     """Whether it has had an answer before."""
-    idle_since: float
     failure: str
     """Why the body ended early."""
 
@@ -98,7 +101,9 @@ def read_place(url: str) -> Place:
         raise UnavailableError(f"it cannot be reached at {url!r}: {error}") from error
 
 
-async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float) -> Connection:
+async def connect(
+    place: Place, tls: ssl.SSLContext | None, within_s: float, timeout: Timeout = asyncio.timeout
+) -> Connection:
     """Connect. Raises `UnavailableError`."""
     scheme, address, port = place
     if scheme == "https" and tls is None:
@@ -114,10 +119,17 @@ async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float) -> 
                 raise
         if scheme == "http":
             return PlainConnection(place, plain)
-        async with asyncio.timeout(HANDSHAKE_S):
-            # The name is that of nobody: any certificate of the cluster's authority is a member's.
-            reader, writer = await asyncio.open_connection(sock=plain, ssl=tls, server_hostname="peer")
-            return TlsConnection(place, reader, writer)
+        assert tls is not None
+        # The reader then pauses the transport below TLS, as it must (`mirror.upstream.connection.Connection.tcp`).
+        reader, writer = await asyncio.open_connection(sock=plain)
+        try:
+            async with timeout(HANDSHAKE_S):
+                # The name is not checked: any certificate of the cluster's CA is a member's.
+                await writer.start_tls(tls, server_hostname="peer")
+        except BaseException:
+            writer.transport.abort()
+            raise
+        return TlsConnection(place, reader, writer)
     except TimeoutError as error:
         plain.close()
         raise UnreachableError(f"it cannot be reached within {within_s:.2g} s") from error
@@ -143,7 +155,6 @@ class PlainConnection:
     def __init__(self, place: Place, plain: socket.socket) -> None:
         self.place = place
         self.used = False
-        self.idle_since = 0.0
         self.failure = ""
         self._socket = plain
 
@@ -194,7 +205,6 @@ class TlsConnection:
     def __init__(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.place = place
         self.used = False
-        self.idle_since = 0.0
         self.failure = ""
         self._reader = reader
         self._writer = writer

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from mirror.error_words import in_words
+from mirror.tls import tls_context
 
 log = logging.getLogger("mirror.peer_tls")
 
@@ -44,7 +45,7 @@ class PeerTls:
         except (OSError, ValueError) as error:
             raise TlsFilesError(f"the TLS files cannot be used: {in_words(error)}") from error
         self._seen = self._state()
-        self._door = _context(files, ssl.PROTOCOL_TLS_SERVER)
+        self._door = _context(files, server_side=True)
         self._door.sni_callback = self._choose
 
     def server_context(self) -> ssl.SSLContext:
@@ -73,7 +74,7 @@ class PeerTls:
             log.info("the TLS files have changed, and are used from now on")
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-        return _context(self._files, ssl.PROTOCOL_TLS_SERVER), _context(self._files, ssl.PROTOCOL_TLS_CLIENT)
+        return _context(self._files, server_side=True), _context(self._files, server_side=False)
 
     def _state(self) -> object:
         """What changes when a file does (a link of Kubernetes' to another one, too)."""
@@ -88,11 +89,9 @@ class PeerTls:
         return state
 
 
-def _context(files: TlsFiles, protocol: ssl._SSLMethod) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+def _context(files: TlsFiles, *, server_side: bool) -> ssl.SSLContext:
+    certificate = files.certificate, files.key
+    context = tls_context(ca_files=[files.authority], certificate=certificate, server_side=server_side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_cert_chain(files.certificate, files.key)
-    context.load_verify_locations(files.authority)
     return context

@@ -136,8 +136,10 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
         for name, values in _table(table.get("header")).items()
         for value in (values if isinstance(values, list) else [values])
     ]
+    url = Endpoint.read_url(url)
+    is_plain = urlsplit(url).scheme == "http" and urlsplit(url).port != 80
     return Endpoint(
-        Endpoint.read_url(url),
+        url,
         override_path=table.get("override_path") is True,
         ca_files=tuple(file for file in (_file(each, directory) for each in _list(table.get("ca"))) if file),
         client_certificates=_certificates(table.get("client"), directory),
@@ -145,6 +147,7 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
         headers=tuple(headers),
         resolves="resolve" in read_capabilities(table),
         rewrites=_rewrites(table),
+        tls_first=is_plain and not table.keys().isdisjoint({"ca", "client", "skip_verify"}),
     )
 
 

@@ -6,7 +6,6 @@ cluster secret (`skvaller secret`), and to take a taint off a node that is ready
 
 from __future__ import annotations
 
-import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +16,7 @@ from mirror.content.aiohttp_response import CLIENT_ERRORS, read_body
 from mirror.content.http_response import reason
 from mirror.error_words import in_words
 from mirror.settings.settings import SettingsError
+from mirror.tls import tls_context
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -56,14 +56,12 @@ class KubernetesApi:
         try:
             host, port = environment["KUBERNETES_SERVICE_HOST"], environment["KUBERNETES_SERVICE_PORT"]
             self.namespace = (account / "namespace").read_text().strip()
-            self._ssl = ssl.create_default_context(cafile=account / "ca.crt")
+            self._ssl = tls_context(ca_files=[account / "ca.crt"])
         except (KeyError, OSError) as error:
             missing = f"{error.args[0]} is not set" if isinstance(error, KeyError) else in_words(error)
             raise SettingsError(
                 f"the Kubernetes API cannot be used: this is no pod with a service account's token ({missing})"
             ) from error
-        # Python 3.13 refuses authorities without key identifiers, which many clusters have.
-        self._ssl.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._url = f"https://{f'[{host}]' if ':' in host else host}:{port}"
         self._token = account / "token"
 

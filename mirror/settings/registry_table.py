@@ -10,7 +10,6 @@ that registry.
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,6 +23,7 @@ from mirror.error_words import in_words
 from mirror.oci import DOCKER_HUB, InvalidReferenceError, is_registry, parse_registry
 from mirror.settings.options import read_flag
 from mirror.settings.spelling import question
+from mirror.tls import tls_context
 from mirror.upstream.endpoints import Endpoint, usual_endpoint
 
 TAG_TTL_S_MIN: Final = 10
@@ -214,8 +214,8 @@ def _endpoint(values: Mapping[str, Any]) -> Endpoint:
     if key and not certificate:
         raise TableError(("client_key_file",), "a client_certificate_file beside it, whose key it is")
     if certificate:
-        try:  # with a password, for OpenSSL would ask for one at the terminal
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key, password="")
+        try:
+            tls_context(certificate=(certificate, key))
         except OSError as error:
             allowed = f"a certificate and its key in PEM, without a password ({in_words(error)})"
             raise TableError(("client_certificate_file",), allowed) from error
@@ -246,7 +246,7 @@ def _read_file(value: object) -> Path:
 def _read_certificates(value: object) -> Path:
     path = _read_file(value)
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+        tls_context(ca_files=[path])
     except OSError as error:
         raise ValueError(f"certificates in PEM ({path}: {in_words(error, with_file=False)})") from error
     return path

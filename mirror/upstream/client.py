@@ -1,22 +1,26 @@
 """The HTTP client for registries: GET and HEAD, redirects, and connections that are kept for the next request.
 
-It holds no credentials and no cookies, and decodes nothing. Each URL, a redirect's too, passes the guard
-(`mirror.upstream.address_guard`) and goes through the proxy that the environment has for it.
+It holds no credentials and no cookies, and decodes nothing. Each URL, including that of a redirect, passes the guard
+(`mirror.upstream.address_guard`) and goes through the proxy that the environment sets for it.
 
-Source: RFC 9110 section 15.4 (redirection); RFC 9112 section 9.3.1 (retrying requests).
+Source: RFC 9110 section 15.4 (redirection); RFC 9112 section 9.3.1 (retrying requests); containerd's
+core/remotes/docker/resolver.go (`CheckRedirect`, `NewHTTPFallback`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 from typing import TYPE_CHECKING, Final
 
-from mirror.upstream.connecting import LOGIN_WANTED, Connector, ProxyRefusedError, Route
-from mirror.upstream.connection import Connection, NoAnswerError, write_request
+from mirror.http1.messages import write_request
+from mirror.http1.pool import Pool
+from mirror.upstream.connecting import LOGIN_WANTED, ConnectError, Connector, ProxyRefusedError, Route
+from mirror.upstream.connection import Connection, NoAnswerError
+from mirror.upstream.redirects import Challengers, is_same_server
 from mirror.upstream.urls import Url
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Sequence
 
     from mirror.upstream.address_guard import AddressGuard
@@ -24,15 +28,20 @@ if TYPE_CHECKING:
     from mirror.upstream.proxies import Proxies
 
     Fields = Sequence[tuple[str, str]]
+    Tls = ssl.SSLContext | bool
 
-REDIRECTS_MAX: Final = 5
+REDIRECTS_MAX: Final = 9
+"""As many as containerd follows."""
 IDLE_S: Final = 15.0
 """How long a connection waits for its next use; many servers close theirs soon after."""
 IDLE_MAX: Final = 64
 """Idle connections to all servers together; beyond, the one that waits longest is closed."""
 
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
-_CREDENTIALS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
+_CERTIFICATE_REFUSED: Final = frozenset({400, 495, 496})
+"""nginx completes the handshake with a wrong client certificate, and then answers with one of these."""
+_NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
+"""What OpenSSL reports when a server answers the handshake in plain text."""
 
 
 class Client:
@@ -43,41 +52,51 @@ class Client:
         self._proxies = proxies
         self._connector = Connector(guard, connect_s)
         self._silence_s = silence_s
+        self._challengers = Challengers()
         self._open: dict[Connection, Route] = {}
-        self._idle: dict[Connection, float] = {}  # the one that waits longest comes first
-        self._sweeping: asyncio.TimerHandle | None = None
+        self._idle: Pool[Connection] = Pool(IDLE_S, IDLE_MAX)
         self._all_closed = asyncio.Event()
 
     async def request(
-        self, method: str, url: str, headers: Fields, *, private: Fields = (), tls: ssl.SSLContext | bool = True
+        self,
+        method: str,
+        url: str,
+        headers: Fields,
+        *,
+        private: Fields = (),
+        tls: Tls | tuple[Tls, ...] = True,
+        tls_first: bool = False,
     ) -> Response:
-        """The answer at the end of all redirects, with its head read; the caller's to close.
+        """The response after all redirects, with its head read. The caller closes it.
 
-        `private` headers go to the URL's own server alone, and give way to `headers` of the same name. Credentials end
-        at the first redirect to another origin. `tls` is as in `Route`. Raises `OSError`, and ValueError for a URL or
-        header that cannot be sent.
+        `private` headers go only to the URL's own server, and `headers` of the same name take precedence.
+        `mirror.upstream.redirects` decides which servers get credentials. `tls` is as in `Route`, with one context for
+        each client certificate. With `tls_first`, an http URL is tried with TLS first. Raises `OSError`, and ValueError
+        for a URL or header that cannot be sent.
         """
         place = Url.parse(url)
-        home, is_trusted = place.origin, True
+        home, has_left = place.origin, False
         for _ in range(REDIRECTS_MAX + 1):
-            fields = headers
-            if private and place.origin in {home, home.with_tls()}:
-                fields = [*without(private, headers), *headers]
-            is_trusted &= place.origin == home
-            if not is_trusted:
-                fields = [field for field in fields if field[0].lower() not in _CREDENTIALS]
-            response = await self._ask(method, place, fields, tls)
+            is_home = is_same_server(home, place.origin)
+            has_left |= not is_home
+            fields = [*without(private, headers), *headers] if is_home else headers
+            if has_left:
+                fields = self._challengers.allowed(home, place.origin, fields)
+            ask = self._ask_tls_first if tls_first and place.origin == home else self._ask_each_certificate
+            response = await ask(method, place, fields, tls if isinstance(tls, tuple) else (tls,))
             location = response.headers.get("Location") if response.status in _REDIRECTS else None
             if location is None:
+                if response.status == 401:
+                    self._challengers.challenged(home, place.origin, headers)
+                response.url = place
                 return response
             response.close()
             place = place.join(location)
-        raise OSError(f"it leads on through more than {REDIRECTS_MAX} redirects")
+        raise OSError(f"it sent more than {REDIRECTS_MAX} redirects")
 
     async def aclose(self) -> None:
-        """Close all connections; answers that are under way break off."""
-        if self._sweeping is not None:
-            self._sweeping.cancel()
+        """Close all connections; responses in progress break off."""
+        self._idle.close()
         while self._open:
             self._all_closed.clear()
             for connection in list(self._open):
@@ -85,8 +104,42 @@ class Client:
             await self._all_closed.wait()
         await self._connector.aclose()
 
-    async def _ask(self, method: str, url: Url, headers: Fields, tls: ssl.SSLContext | bool) -> Response:
-        """An idle connection may have been closed by the server just now, so what got no answer is sent again."""
+    async def _ask_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
+        """Use plain HTTP only if the server has shown that it does not speak TLS."""
+        secured = url.origin.with_tls()
+        if not self._is_connected(url, choices[0]):
+            try:
+                return await self._ask_each_certificate(method, url._replace(origin=secured), headers, choices)
+            except ConnectError as error:
+                cause = error.os_error
+                is_plain = isinstance(cause, ssl.SSLError) and cause.reason in _NOT_TLS
+                is_other_port_closed = secured.port != url.origin.port and isinstance(cause, ConnectionRefusedError)
+                if not (is_plain or is_other_port_closed):
+                    raise
+        return await self._ask(method, url, headers, choices[0])
+
+    async def _ask_each_certificate(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
+        """Python cannot see which CAs a server accepts, so client certificates are tried in turn.
+
+        A certificate that has an open connection to the server comes first.
+        """
+        if len(choices) == 1 or url.origin.scheme == "http":
+            return await self._ask(method, url, headers, choices[0])
+        *others, last = sorted(choices, key=lambda tls: not self._is_connected(url, tls))
+        for tls in others:
+            try:
+                response = await self._ask(method, url, headers, tls)
+            except OSError as error:
+                if not isinstance(getattr(error, "os_error", error), ssl.SSLError | ConnectionError):
+                    raise
+                continue
+            if response.status not in _CERTIFICATE_REFUSED:
+                return response
+            response.close()
+        return await self._ask(method, url, headers, last)
+
+    async def _ask(self, method: str, url: Url, headers: Fields, tls: Tls) -> Response:
+        """The server may have just closed an idle connection, so a request without a response is sent again."""
         server = url.origin
         self._guard.check_place(server.host, server.port)
         route = Route(server, self._proxy(url), tls)
@@ -95,12 +148,14 @@ class Client:
             own.append(("Proxy-Authorization", route.proxy.login))
         target = f"{server}{url.target}" if route.is_forwarded else url.target
         request = write_request(method, target, [*without(own, headers), *headers])
-        if (idle := self._take(route)) is not None:
+        if (idle := self._idle.take(route)) is not None:
             try:
                 return await self._exchange(idle, route, method, request)
             except NoAnswerError:
                 pass
-        connection = await self._connector.connect(route, lambda: Connection(self._keep, self._lost))
+        connection = await self._connector.connect(
+            route, lambda: Connection(lambda free: self._idle.put(route, free), self._lost)
+        )
         if connection.is_open:
             self._open[connection] = route
         return await self._exchange(connection, route, method, request)
@@ -117,47 +172,19 @@ class Client:
             raise ProxyRefusedError(route.proxy, response.status)
         return response
 
+    def _is_connected(self, url: Url, tls: Tls) -> bool:
+        return Route(url.origin, self._proxy(url), tls) in self._open.values()
+
     def _proxy(self, url: Url) -> Url | None:
         proxy = self._proxies.find(str(url.origin)) if self._proxies.urls else None
         if proxy is not None and proxy.startswith("socks"):
             raise ValueError("the agent cannot use a SOCKS proxy: name an HTTP proxy, or list the registry in NO_PROXY")
         return None if proxy is None else Url.parse(proxy)
 
-    def _take(self, route: Route) -> Connection | None:
-        for connection in reversed(self._idle):
-            if connection.is_open and self._open[connection] == route:
-                del self._idle[connection]
-                return connection
-        return None
-
-    def _keep(self, connection: Connection) -> None:
-        self._idle[connection] = asyncio.get_running_loop().time()
-        if len(self._idle) > IDLE_MAX:
-            self._close_oldest()
-        if self._sweeping is None:
-            self._sweep()
-
     def _lost(self, connection: Connection) -> None:
-        self._idle.pop(connection, None)
         self._open.pop(connection, None)
         if not self._open:
             self._all_closed.set()
-
-    def _sweep(self) -> None:
-        """Close the connections that were idle for too long, and come again when the next one is due."""
-        loop = asyncio.get_running_loop()
-        self._sweeping = None
-        while self._idle and self._sweeping is None:
-            left_s = next(iter(self._idle.values())) + IDLE_S - loop.time()
-            if left_s > 0:
-                self._sweeping = loop.call_later(left_s, self._sweep)
-            else:
-                self._close_oldest()
-
-    def _close_oldest(self) -> None:
-        oldest = next(iter(self._idle))
-        del self._idle[oldest]
-        oldest.close()
 
 
 def without(fields: Fields, others: Fields) -> list[tuple[str, str]]:

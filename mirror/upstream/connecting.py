@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aiohappyeyeballs import start_connection
 
 from mirror.content.threads import in_thread_or_here
-from mirror.upstream.connection import Connection, write_request
+from mirror.http1.messages import write_request
+from mirror.tls import tls_context
+from mirror.upstream.connection import Connection
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,15 +93,13 @@ class Connector:
                 socket_factory=self._guard.open_socket,
             )
             try:
-                _, connection = await asyncio.get_running_loop().create_connection(
-                    new,
-                    sock=plain,
-                    ssl=await context if context else None,
-                    server_hostname=origin.host.rstrip(".") if context else None,
-                )
+                tls_ready = await context if context else None
+                _, connection = await asyncio.get_running_loop().create_connection(new, sock=plain)
             except BaseException:
                 plain.close()
                 raise
+            if tls_ready is not None:
+                await connection.start_tls(tls_ready, origin.host)
         except OSError as error:
             raise ConnectError(origin, error) from error
         return connection
@@ -114,21 +114,14 @@ class Connector:
             await answer.begin()
             if not 200 <= answer.status < 300:
                 raise ProxyRefusedError(proxy, answer.status)
-            connection, tls = new(), await context
-            if transport.is_closing():
-                raise ConnectionResetError("the tunnel was closed")
-            connection.connection_made(transport)
-            secured = await asyncio.get_running_loop().start_tls(
-                transport, connection, tls, server_hostname=server.host.rstrip(".")
-            )
-            if secured is None:
-                raise ConnectionResetError("the tunnel was closed")
+            connection = new()
+            connection.transport, connection.tcp = transport, to_proxy.tcp
+            await connection.start_tls(await context, server.host)
         except BaseException as error:
             transport.abort()
             if connection is not None and isinstance(error, OSError):
                 raise ConnectError(server, error) from error
             raise
-        connection.connection_made(secured)
         return connection
 
     async def _addresses(self, origin: Origin) -> list[AddrInfoType]:
@@ -148,17 +141,9 @@ class Connector:
             return given
         reading = self._contexts.get(tls)
         if reading is None or (reading.done() and not _is_usable(reading)):
-            reading = self._contexts[tls] = asyncio.create_task(in_thread_or_here(_usual_context, verifies=tls))
+            reading = asyncio.create_task(in_thread_or_here(tls_context, system_cas=True, skip_verify=not tls))
+            self._contexts[tls] = reading
         return asyncio.shield(reading)
-
-
-def _usual_context(*, verifies: bool) -> ssl.SSLContext:
-    context = ssl.create_default_context() if verifies else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if not verifies:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["http/1.1"])
-    return context
 
 
 def _is_usable(reading: asyncio.Task[ssl.SSLContext]) -> bool:

@@ -11,13 +11,15 @@ were set for it: what it lets the operator have is not for everybody.
 from __future__ import annotations
 
 import re
-import ssl
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from mirror.tls import tls_context
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    import ssl
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
     from pathlib import Path
 
 FOR_ALL: Final = "_default"
@@ -49,6 +51,8 @@ class Endpoint:
     """Whether a runtime is led to log in there: it would without the agent, since its own files name it."""
     is_proxy: bool = field(default=False, compare=False)
     """Whether it has to be told which registry is meant (`ns`), although it is asked in that one's place."""
+    tls_first: bool = False
+    """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
 
     @staticmethod
     def read_url(text: object) -> str:
@@ -125,7 +129,7 @@ class Registries:
     def __init__(
         self, configured: Mapping[str, tuple[Endpoint, ...]], taken: Mapping[str, ExistingHosts] | None = None
     ) -> None:
-        self._contexts: dict[Endpoint, ssl.SSLContext] = {}
+        self._contexts: dict[Hashable, tuple[ssl.SSLContext, ...]] = {}
         self.replace(configured, taken or {})
 
     def replace(
@@ -184,13 +188,37 @@ class Registries:
             files += [file for pair in endpoint.client_certificates for file in pair if file]
         return files
 
+    def token_server(self, name: str, url: str) -> Endpoint:
+        """A token server that a registry or one of its mirrors names, with the TLS settings of that endpoint."""
+        *mirrors, itself = self.endpoints(name)
+        host = urlsplit(url).netloc.lower()
+        named_by = next((each for each in (itself, *mirrors) if urlsplit(each.url).netloc.lower() == host), itself)
+        return Endpoint(
+            url,
+            ca_files=named_by.ca_files,
+            client_certificates=named_by.client_certificates,
+            skip_verify=named_by.skip_verify,
+        )
+
+    def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
+        """An endpoint's TLS settings (`connecting.Route`), one for each client certificate. Raises `OSError`."""
+        ca_files, certificates, skip_verify = key = (
+            endpoint.ca_files,
+            endpoint.client_certificates,
+            endpoint.skip_verify,
+        )
+        if not (ca_files or certificates):
+            return (not skip_verify,)
+        if key not in self._contexts:
+            self._contexts[key] = tuple(
+                tls_context(ca_files=ca_files, system_cas=True, certificate=certificate, skip_verify=skip_verify)
+                for certificate in certificates or (None,)
+            )
+        return self._contexts[key]
+
     def context(self, endpoint: Endpoint) -> ssl.SSLContext | bool:
-        """How TLS is spoken with an endpoint (`connecting.Route`). Raises `OSError` for files that are of no use."""
-        if not (endpoint.ca_files or endpoint.client_certificates):
-            return not endpoint.skip_verify
-        if endpoint not in self._contexts:
-            self._contexts[endpoint] = _context(endpoint)
-        return self._contexts[endpoint]
+        """The first of `contexts`."""
+        return self.contexts(endpoint)[0]
 
     def _all(self) -> Iterator[Endpoint]:
         for endpoints in self._configured.values():
@@ -199,15 +227,3 @@ class Registries:
             yield from taken.mirrors
             if taken.itself:
                 yield taken.itself
-
-
-def _context(endpoint: Endpoint) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    if endpoint.skip_verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    for file in endpoint.ca_files:
-        context.load_verify_locations(file)
-    for certificate, key in endpoint.client_certificates:
-        context.load_cert_chain(certificate, key)
-    return context

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
     from aiohttp.abc import ResolveResult
 
-ANSWER_S_MAX: Final = 0.5
-"""How long a name server may take. More finds slow ones in time; it is what a pull waits where none answers."""
+ANSWER_S_MAX: Final = 0.9
+"""How long a name server may take. A pull waits this long, once, if none answers, and a dead end may cost it 1 s."""
 FRESH_S: Final = 10.0
 """How long addresses count before they are asked for again."""
 NAMES_MAX: Final = 1024

@@ -9,10 +9,10 @@ Source: the documentation of `golang.org/x/net/http/httpproxy`, type `Config`.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -25,8 +25,8 @@ _PORTS: Final = {"http": "80", "https": "443"}
 class Proxies:
     """The proxies for `http` and `https` (their URLs, "" for none), and what is asked without them."""
 
-    http: str = ""
-    https: str = ""
+    http: str = field(default="", repr=False)
+    https: str = field(default="", repr=False)
     exceptions: tuple[Exempt, ...] = ()
 
     @classmethod
@@ -96,8 +96,13 @@ class Exempt:
 
 
 def _read_url(text: str) -> str:
-    """A proxy's URL; what has no scheme is spoken to by HTTP."""
-    return text if not text or text.startswith(_SCHEMES) else f"http://{text}"
+    """A proxy's URL. The default scheme is http, and the login is all before the last `@`, escaped or not.
+
+    Otherwise a `#` or `/` in a password would turn its first part into a port, which error messages quote.
+    """
+    scheme = next((each for each in _SCHEMES if text.lower().startswith(each)), "")
+    login, at, address = text[len(scheme) :].rpartition("@")
+    return text and f"{scheme or 'http://'}{quote(login, safe='%:', errors='surrogateescape')}{at}{address}"
 
 
 def _read_address(host: str) -> IPv4Address | IPv6Address | None:

@@ -2,8 +2,8 @@
 
 The agent holds none itself. A challenge (401 with WWW-Authenticate) goes back to the client unchanged, so that it
 authenticates to the registry's own token server and comes back with the header that is passed on here. Redirects are
-followed byte for byte, since links to storage are signed; the header is dropped when one leads to another origin
-(`mirror.upstream.client`). Neither a name nor a redirect leads to what only this node should reach
+followed byte for byte, since links to storage are signed; the header goes only to the server that asked for it
+(`mirror.upstream.redirects`). Neither a name nor a redirect leads to what only this node should reach
 (`mirror.upstream.address_guard`). Other mirrors that are set for a registry are asked before it, without the header:
 but where the runtime's own files led it to one that wants a login, it logs in there (`mirror.upstream.logins`).
 
@@ -159,7 +159,9 @@ class Upstream:
             raise UnavailableError(f"{registry} names a token server without TLS")
         server = f"the token server of {registry}"
         headers = {"Authorization": authorization} if authorization else {}
-        response = await self._send("GET", registry, Endpoint(challenge.url), "", headers)
+        response = await self._send(
+            "GET", registry, self._registries.token_server(registry, challenge.url), "", headers
+        )
         if response.status != 200:
             response.close()
             raise UnavailableError(f"{server} answered {response.status}")
@@ -320,7 +322,8 @@ class Upstream:
                 endpoint.address(path),
                 [*fields, *without(_USUAL, [*fields, *endpoint.headers])],
                 private=endpoint.headers,
-                tls=self._registries.context(endpoint),
+                tls=self._registries.contexts(endpoint),
+                tls_first=endpoint.tls_first,
             )
         except (OSError, ValueError) as error:
             self.condition.silent(registry, reason(error))

@@ -163,7 +163,6 @@ async def test_a_connection_is_not_kept_for_longer_than_the_peer_would(monkeypat
         await read(await get(http, server))
         await asyncio.sleep(0.2)
         assert not http._idle
-        assert http._timer is None
         await read(await get(http, server))
         assert server.connections == 2
 

@@ -164,7 +164,7 @@ def test_a_body_is_not_taken_faster_than_it_is_read(run):
             response = await client.request("GET", url, ())
             await asyncio.sleep(0.3)
             assert not sent.is_set()
-            assert response._buffered < 2 * connection.BUFFERED_BYTES_MAX
+            assert response.buffered < 2 * connection.BUFFERED_BYTES_MAX
             assert len(await read_whole(response, size)) == size
 
     run(main())

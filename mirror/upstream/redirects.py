@@ -1,0 +1,55 @@
+"""Which server gets a client's credentials when a registry redirects.
+
+The registry itself gets them, also after a redirect from http to https. Another server gets a token, but never a
+password, and only if the token can be no one else's: that server challenged an anonymous request, and the registry
+never did. This is the case for a custom domain in front of a public registry. Storage behind a registry gets nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mirror.upstream.urls import Origin
+
+    Fields = Sequence[tuple[str, str]]
+
+REGISTRIES_MAX: Final = 1024
+"""Registries whose challenger is remembered. Beyond that, no token follows a redirect of a further registry."""
+
+_CREDENTIALS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
+
+
+def is_same_server(registry: Origin, target: Origin) -> bool:
+    """Whether a redirect stays with the registry, or only upgrades the connection to TLS."""
+    is_upgrade = (registry.scheme, target.scheme) == ("http", "https") and registry.host == target.host
+    return is_upgrade or target == registry
+
+
+class Challengers:
+    """For each registry, the one server that has challenged its clients."""
+
+    def __init__(self) -> None:
+        self._challengers: dict[Origin, Origin | None] = {}  # None: the registry itself, or several servers
+
+    def challenged(self, registry: Origin, server: Origin, headers: Fields) -> None:
+        """Record that a request for a registry, with these headers, ended in a 401 from `server`."""
+        if registry not in self._challengers and len(self._challengers) >= REGISTRIES_MAX:
+            return
+        if is_same_server(registry, server) or self._challengers.get(registry, server) != server:
+            self._challengers[registry] = None
+        elif not any(name.lower() == "authorization" for name, _ in headers):
+            self._challengers[registry] = server
+
+    def allowed(self, registry: Origin, server: Origin, headers: Fields) -> list[tuple[str, str]]:
+        """The headers that may be sent to a server after a redirect has left the registry."""
+        is_downgrade = (registry.scheme, server.scheme) == ("https", "http")
+        gets_token = self._challengers.get(registry) == server and not is_downgrade
+        return [
+            (name, value)
+            for name, value in headers
+            if name.lower() not in _CREDENTIALS
+            or (gets_token and name.lower() == "authorization" and value.lower().startswith("bearer "))
+        ]
