@@ -101,9 +101,8 @@ from mirror.prefetch.wish import Wishes
 from mirror.prefetch.worker import Surroundings as PrefetchSurroundings
 from mirror.prefetch.worker import Worker
 from mirror.pull import Pull
-from mirror.registry.at_hand import AtHand
 from mirror.registry.endpoints import create_registry
-from mirror.registry.middleware import LoopbackMiddleware, PeerMacMiddleware, is_for_this_machine, is_of_member
+from mirror.registry.middleware import LoopbackMiddleware, PeerMacMiddleware
 from mirror.seeds.bootstrap import Bootstrap
 from mirror.seeds.joining import Joining
 from mirror.seeds.met import Met
@@ -626,7 +625,6 @@ def create_client_ports(
         observer,
         [Middleware(LoopbackMiddleware, observer=face)],
         lists=sources.admission,
-        admits=is_for_this_machine,
     )
     for_all = create()
     switches = control_routes(
@@ -642,17 +640,8 @@ def create_client_ports(
         each.port: create(itself=each.registry, greet=partial(sources.upstream.greet, each.registry))
         for each in settings.registry_ports
     }
-    at_hand = AtHand(sources.admission.at_hand, sources.admission, observer).answer
     return [
-        HttpServer(
-            app,
-            settings.client_address,
-            port,
-            settings.grace_s,
-            observer=face,
-            at_hand=at_hand if app is for_all else None,
-        )
-        for port, app in apps.items()
+        HttpServer(app, settings.client_address, port, settings.grace_s, observer=face) for port, app in apps.items()
     ]
 
 
@@ -678,7 +667,7 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     """The port for other nodes: what this one has, and what is in flight here."""
     settings, face = agent.settings, agent.metrics.face("peer")
     holdings = sources.holdings
-    switched = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
+    switched = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy)
     given: Source = Paced(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
     around = Surroundings(
@@ -702,13 +691,6 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     slots = UploadSlots(app, face, settings.upload_slots, around)
     answers: ASGIApp = create_piece_giver(agent, sources, given, slots) if settings.pieces else slots
     mac, me = sources.mac, agent.cluster.me
-    at_hand = AtHand(
-        switched.at_hand,
-        given,
-        observer,
-        admits=lambda scope, url: mac is None or is_of_member(scope, url, mac, me()),
-        tells=lambda: [slots.load.header],
-    )
     return HttpServer(
         PeerMacMiddleware(answers, face, mac, me) if mac else answers,
         settings.address,
@@ -716,7 +698,6 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
         settings.grace_s,
         observer=face,
         tls=sources.tls.server_context() if sources.tls else None,
-        at_hand=at_hand.answer,
     )
 
 

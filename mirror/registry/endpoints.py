@@ -10,6 +10,7 @@ to name the registry that a mirror stands for (containerd docs/hosts.md, "regist
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 import time
@@ -37,7 +38,6 @@ from mirror.errors import (
 from mirror.oci import Kind
 from mirror.peers.headers import READER_HEADER, read_member
 from mirror.registry.request import (
-    READ,
     has_already,
     read_headers,
     read_listing,
@@ -47,7 +47,6 @@ from mirror.registry.request import (
 )
 from mirror.registry.response import ContentResponse, describe
 from mirror.server.crowd import Crowd
-from mirror.server.in_time import in_time
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
@@ -85,8 +84,9 @@ def create_registry(
 
     A mirror stands for many registries, and each request says which. An app that is one registry itself, or stands for
     one alone, is given its name, which then goes without saying. `greet` gets the credentials (the header) of whoever
-    asks whether this is a registry, and raises `RefusedError` for those who have to say first who they are. `admits`
-    tells whether the middleware does nothing but let a request in; then it is spared. Without middleware it is anyway.
+    asks whether this is a registry, and raises `RefusedError` for those who have to say first who they are.
+
+    Every request passes through `middleware`. `admits` is ignored.
     """
     registry = Registry(source, observer, itself, greet)
     discovery = []
@@ -96,9 +96,7 @@ def create_registry(
             Route("/v2/{name:path}/tags/list", listing, methods=["GET"]),
             Route("/v2/{name:path}/referrers/{subject}", listing, methods=["GET"]),
         ]
-    app = _App(
-        registry,
-        admits or (lambda _: not middleware),
+    app = Starlette(
         routes=[*discovery, Route("/v2/", registry.version, methods=["GET"])],
         exception_handlers={HTTPException: registry.http_error},
         middleware=[*middleware, Middleware(_Objects, registry)],
@@ -157,9 +155,11 @@ class Registry:
     ) -> Response:
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
+        limit = asyncio.timeout(ANSWER_S_MAX)
         try:
-            registry = self._itself or read_registry(scope)
-            return await in_time(ANSWER_S_MAX, give(headers, answer), self._crowd, registry)
+            with self._crowd.wait(self._itself or read_registry(scope), limit):
+                async with limit:
+                    return await give(headers, answer)
         except RequestError as error:
             return self._error(answer, error.code, str(error))
         except RefusedError as error:
@@ -179,9 +179,7 @@ class Registry:
     async def _object(
         self, scope: Scope, asked: AskedObject, headers: dict[str, str], answer: ResponseRecord
     ) -> Response:
-        request = scope.get(READ)
-        if request is None:
-            request = read_request(asked, scope["query_string"], headers, self._itself, self._observer.noted)
+        request = read_request(asked, scope["query_string"], headers, self._itself, self._observer.noted)
         answer.request = request
         if answer.method == "HEAD" or "if-none-match" in headers:
             descriptor = await self._source.resolve(request)
@@ -257,28 +255,16 @@ def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Re
     return response
 
 
-class _App(Starlette):
-    """Answers for manifests and blobs itself: Starlette's way to an endpoint costs as much as the endpoint."""
-
-    def __init__(self, registry: Registry, admits: Callable[[Scope], bool], **options: Any) -> None:
-        super().__init__(**options)
-        self._objects = _Objects(super().__call__, registry, admits)
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await self._objects(scope, receive, send)
-
-
 class _Objects:
-    """Answers for manifests and blobs, where it `admits` a request, and leaves all else to an app."""
+    """The innermost middleware: routes requests for manifests and blobs, and leaves all others to the router."""
 
-    def __init__(self, app: ASGIApp, registry: Registry, admits: Callable[[Scope], bool] = lambda _: True) -> None:
+    def __init__(self, app: ASGIApp, registry: Registry) -> None:
         self._app = app
         self._registry = registry
-        self._admits = admits
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         asked = read_path(scope["path"]) if scope.get("method") in _READING else None
-        if asked is None or not (READ in scope or self._admits(scope)):
+        if asked is None:
             await self._app(scope, receive, send)
         else:
             response = await self._registry.object(scope, asked)

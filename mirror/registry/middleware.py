@@ -10,6 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.errors import Code, error_body
 from mirror.peers.headers import MAC_HEADER
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from mirror.cluster.members import Target
     from mirror.peers.mac import PeerMac
     from mirror.server.request_limits import RefusalObserver
+else:
+    __getattr__ = released.names_of(__name__)
 
 ADDRESSES_MAX: Final = 64
 """Addresses of clients, and names of hosts, that were looked at; the clients of one machine have one or two."""
@@ -76,12 +79,6 @@ def is_of_member(scope: Scope, url: bytes, mac: PeerMac, me: Target) -> bool:
     """Whether `PeerMacMiddleware` lets a request in; `url` is its path and query, and `me` is who is asked."""
     value, byte_range = _header(scope, _MAC), _header(scope, b"range")
     return mac.verify(value, me, scope["method"], url.decode("latin-1"), byte_range)
-
-
-def is_for_this_machine(scope: Scope, _url: bytes = b"") -> bool:
-    """Whether `LoopbackMiddleware` lets a request in."""
-    client = scope.get("client")
-    return client is not None and _is_loopback(client[0]) and _names_loopback(_header(scope, b"host"))
 
 
 @lru_cache(ADDRESSES_MAX)

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qsl
 
+from mirror import released
 from mirror.content.listings import ListingRequest
 from mirror.content.source import Request
 from mirror.content.trace import RequestTrace
@@ -34,7 +35,8 @@ if TYPE_CHECKING:
 
     from mirror.content.trace import Step
     from mirror.oci import Reference
-
+else:
+    __getattr__ = released.names_of(__name__)
 
 _ID: Final = ID_HEADER.lower()
 _PROTECTION: Final = PROTECTION_HEADER.lower()
@@ -63,21 +65,12 @@ def read_path(path: str) -> AskedObject | None:
     return AskedObject(before[4:], _KINDS[kind], reference)
 
 
-READ: Final = "skvaller.read"
-"""Where a scope has the `Request` that was read from it and let in already."""
-_HEADERS: Final = "skvaller.headers"
-
-
 def read_headers(scope: Scope) -> dict[str, str]:
     """The headers by their names in lower case; one that is there several times is a list (RFC 9110 section 5.3)."""
-    if _HEADERS in scope:
-        read: dict[str, str] = scope[_HEADERS]
-        return read
     headers: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
         name, value = raw_name.decode("latin-1"), raw_value.decode("latin-1")
         headers[name] = f"{headers[name]}, {value}" if name in headers else value
-    scope[_HEADERS] = headers
     return headers
 
 

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from mirror.server.request_limits import RefusalObserver
-    from mirror.server.zero_copy import FindAnswer
 
 log = logging.getLogger("mirror.http_server")
 
@@ -45,7 +44,7 @@ class ListenError(Exception):
 class HttpServer:
     """Serves `app` on `address`:`port` from `bind` until `stop`; the observer is told of requests over the limits.
 
-    What `at_hand` finds is answered without the app.
+    Every request goes to the app. `at_hand` is ignored; earlier releases pass it.
     """
 
     def __init__(
@@ -57,12 +56,12 @@ class HttpServer:
         *,
         observer: RefusalObserver | None = None,
         tls: ssl.SSLContext | None = None,
-        at_hand: FindAnswer | None = None,
+        at_hand: object = None,
     ) -> None:
         self.address = address
         self.port = port
         self.socket: socket.socket | None = None
-        self._zero_copy = ZeroCopy(observer, at_hand)
+        self._zero_copy = ZeroCopy(observer)
         protocol: Any = self._zero_copy.protocol  # uvicorn calls what it declares to be a class
         if MISMATCH:
             log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)

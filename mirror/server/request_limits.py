@@ -64,9 +64,6 @@ class LimitedProtocol(HttpToolsProtocol):
         self._deadline: asyncio.TimerHandle | None = None
         self._quiet_since = 0.0
         self._only_probes = False
-        self._answered_at_once = False
-        """Whether nothing came after a request that was answered while it was read."""
-        self._is_reading_head = False
         self._unsent = 0
         self._taken_at = 0.0
         self._looking: asyncio.TimerHandle | None = None
@@ -118,17 +115,12 @@ class LimitedProtocol(HttpToolsProtocol):
         self._unparsed += len(data)
         super().data_received(data)
         # A request that came whole, as nearly all do, needs no deadline.
-        if not self._answered_at_once and self._deadline is None and (not self.is_answering or self.cycle.more_body):
+        if self._deadline is None and (not self.is_answering or self.cycle.more_body):
             self._set_deadline()
         # A head is measured when it is complete. This one goes on and on.
         if self._unparsed > HEAD_BYTES_MAX and not self.transport.is_closing():
             self._refusal = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "head"
             self.send_400_response("")
-
-    def on_message_begin(self) -> None:
-        """Another request comes."""
-        self._answered_at_once = False
-        super().on_message_begin()
 
     def on_headers_complete(self) -> None:
         """Measure the head before anything is done about it."""
@@ -147,15 +139,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if len(self.pipeline) >= PIPELINED_MAX:
             self._refuse(HTTPStatus.BAD_REQUEST, "pipeline")
         self._unparsed = self._body_bytes = 0
-        self._is_reading_head = True
-        answered = self._answer_at_once()
-        self._is_reading_head = False
-        if not answered:
-            super().on_headers_complete()
-
-    def _answer_at_once(self) -> bool:
-        """Whether the request needs no app, and its answer has begun."""
-        return False
+        super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
         """Measure what comes of a body; nobody reads it."""
@@ -168,14 +152,11 @@ class LimitedProtocol(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         """The request came in time."""
         self._clear_deadline()
-        if not self._answered_at_once:
-            super().on_message_complete()
+        super().on_message_complete()
 
     def on_response_complete(self) -> None:
         """From now on the connection is idle, unless more was asked."""
         self._quiet_since = self.loop.time()
-        if self._is_reading_head:  # nothing was paused or queued, and `_look` ends it when it stays idle
-            return
         super().on_response_complete()
 
     def send_400_response(self, msg: str) -> None:
@@ -225,12 +206,10 @@ class LimitedProtocol(HttpToolsProtocol):
         elif now - self._taken_at >= STALL_S:
             self.transport.abort()
             return
-        if self._answered_at_once and now - self._quiet_since >= self.timeout_keep_alive:
-            self.transport.close()  # a timer for each answer would cost a tenth of what the answer does
         self._look_later()
 
     def _look_later(self) -> None:
-        self._looking = self.loop.call_later(min(STALL_S, self.timeout_keep_alive) / 4, self._look)
+        self._looking = self.loop.call_later(STALL_S / 4, self._look)
 
     def _late(self) -> None:
         self._count("slow")

@@ -15,15 +15,15 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
+from mirror import released
 from mirror.content.pieces import FilePiece, SocketPiece, read_piece
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from mirror.server.pipes import PipePool
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from mirror.server.request_limits import RefusalObserver
+else:
+    __getattr__ = released.names_of(__name__)
 
 log = logging.getLogger("mirror.zero_copy")
 
@@ -46,7 +48,6 @@ JOINED_BYTES_MAX: Final = 64 * 1024
 """Bytes that are copied behind the head of their answer, so that both leave in one call."""
 JUST_NOW_MS: Final = 500
 """A client to which nothing was sent for longer says nothing of how much it could take."""
-_STATUS_LINES: Final = {200: b"200 OK", 206: b"206 Partial Content"}
 _UNACKED_AT: Final = 24
 _LAST_SENT_AT: Final = 44
 _NOTSENT_AT: Final = 144
@@ -71,8 +72,6 @@ def mismatch() -> str:
     missing |= _PROTOCOL - set(HttpToolsProtocol.__init__.__code__.co_names)
     if not hasattr(FlowControl, "drain"):
         missing.add("FlowControl.drain")
-    if not hasattr(HttpToolsProtocol, "on_message_begin"):
-        missing.add("on_message_begin")
     start = getattr(HttpToolsProtocol, "_start_asgi_task", None)
     if start is None or list(inspect.signature(start).parameters) != ["self", "cycle", "app"]:
         missing.add("_start_asgi_task(cycle, app)")
@@ -82,42 +81,14 @@ def mismatch() -> str:
 MISMATCH: Final = mismatch()
 
 
-class ReadyAnswer(Protocol):
-    """An answer that needs no app. Its bytes are `data`, or those of a `file` at `positions`."""
-
-    status: int
-    headers: list[tuple[bytes, bytes]]
-    data: bytes | None
-    positions: range
-
-    @property
-    def file(self) -> int:
-        """The descriptor of the file."""
-        ...
-
-    def begin(self, progress: Callable[[], int]) -> None:
-        """The head is about to go out; `progress` tells how many bytes of the body did."""
-        ...
-
-    def rest(self, sent: int) -> AsyncGenerator[bytes, None]:
-        """What is missing of a file that broke off after so many bytes. May raise anything."""
-        ...
-
-    def end(self, source_s: float, *, complete: bool) -> None:
-        """All was sent, or not; the file was waited for so long."""
-        ...
-
-
-FindAnswer = Callable[[bytes, "Scope"], ReadyAnswer | None]
-"""The answer to a GET of this URL, with what is known of its scope so far; None: the app gives it."""
-
-
 class ZeroCopy:
-    """Makes the protocols of one server, and owns what they share: pipes, and threads that wait for the disk."""
+    """Makes the protocols of one server, and owns what they share: pipes, and threads that wait for the disk.
 
-    def __init__(self, observer: RefusalObserver | None = None, at_hand: FindAnswer | None = None) -> None:
+    `at_hand` is ignored; earlier releases pass it.
+    """
+
+    def __init__(self, observer: RefusalObserver | None = None, at_hand: object = None) -> None:
         self.observer = observer
-        self.at_hand = at_hand
         self.pipes = PipePool()
         self.disk = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
 
@@ -167,95 +138,6 @@ class ZeroCopyProtocol(LimitedProtocol):
         except (OSError, struct.error):  # closed just now, or the kernel does not tell
             return False
         return not (unacknowledged or not_sent) and last_sent_ms <= JUST_NOW_MS
-
-    def _answer_at_once(self) -> bool:
-        find, parser = self._shared.at_hand, self.parser
-        if find is None or parser.get_method() != b"GET" or self.scheme != "http" or self.is_answering:
-            return False
-        is_plain = parser.should_keep_alive() and not parser.should_upgrade() and parser.get_http_version() == "1.1"
-        if not is_plain or self.transport.get_write_buffer_size() or self.transport.is_closing():
-            return False
-        try:
-            answer = find(self.url, self.scope)  # type: ignore[arg-type]  # a TypedDict, as yet without some keys
-        except Exception:
-            log.exception("what is at hand cannot be answered at once")
-            return False
-        if answer is None:
-            return False
-        cycle = _ReadyCycle()
-        self.cycle = cycle  # type: ignore[assignment]
-        headers = (*self.server_state.default_headers, *answer.headers)
-        head = b"HTTP/1.1 %b\r\n%b\r\n\r\n" % (_STATUS_LINES[answer.status], b"\r\n".join(map(b": ".join, headers)))
-        if answer.data is None:
-            self._send_ready_file(cycle, answer, head)
-        else:
-            size = len(answer.data)
-            answer.begin(lambda: size)
-            self.transport.write(head + answer.data)
-            self._end_ready(cycle, answer, 0.0)
-        self._answered_at_once = cycle.response_complete
-        return True
-
-    def _send_ready_file(self, cycle: _ReadyCycle, answer: ReadyAnswer, head: bytes) -> None:
-        answer.begin(lambda: cycle.sent if mover is None else mover.sent)
-        mover: Mover | None = None
-        self._send_head(head)
-        client = self._client()
-        if client is None or self.transport.get_write_buffer_size():
-            self._send_rest(cycle, answer, 0.0)
-            return
-        mover = self._mover = FileMover(client, answer.file, answer.positions, self._shared.disk, lambda: True)
-
-        def moved(done: asyncio.Future[str]) -> None:
-            nonlocal mover
-            assert mover is not None
-            self._mover, cycle.sent, source_s, mover = None, mover.sent, mover.source_s, None
-            if done.exception() is not None:
-                self.transport.abort()
-                answer.end(source_s, complete=False)
-            elif done.result():
-                self._send_rest(cycle, answer, source_s)
-            else:
-                self._end_ready(cycle, answer, source_s)
-
-        if mover.done.done():
-            moved(mover.done)
-        else:
-            mover.done.add_done_callback(moved)
-
-    def _send_rest(self, cycle: _ReadyCycle, answer: ReadyAnswer, source_s: float) -> None:
-        """Go on from another source, in a task."""
-
-        async def send() -> None:
-            complete = False
-            try:
-                async with aclosing(answer.rest(cycle.sent)) as chunks:
-                    async for chunk in chunks:
-                        self.transport.write(chunk)
-                        await self.flow.drain()
-                        if cycle.disconnected or self.transport.is_closing():
-                            return
-                        cycle.sent += len(chunk)
-                complete = cycle.sent == len(answer.positions)
-            except Exception as error:  # noqa: BLE001 (whatever it is, the client has to ask again)
-                log.warning("an answer broke off after %d bytes: %s", cycle.sent, error)
-            finally:
-                if complete:
-                    self._end_ready(cycle, answer, source_s)
-                else:
-                    self.transport.close()
-                    answer.end(source_s, complete=False)
-
-        task = self.loop.create_task(send())
-        task.add_done_callback(self.tasks.discard)
-        self.tasks.add(task)
-
-    def _end_ready(self, cycle: _ReadyCycle, answer: ReadyAnswer, source_s: float) -> None:
-        answer.end(source_s, complete=True)
-        cycle.response_complete = True
-        if not cycle.keep_alive:
-            self.transport.close()
-        self.on_response_complete()
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGIApp) -> None:  # type: ignore[override]
         if self.scheme == "http":  # under TLS the bytes must pass through the process to be encrypted
@@ -402,28 +284,6 @@ class ZeroCopyProtocol(LimitedProtocol):
             cycle.expected_content_length -= mover.sent
         if reason:
             raise EndedEarlyError(reason, mover.sent)
-
-
-class _ReadyCycle:
-    """Stands for uvicorn's cycle, as far as a protocol looks at it, while an answer is sent that needs no app."""
-
-    response_started = True
-    more_body = False
-    body = b""
-
-    def __init__(self) -> None:
-        self.response_complete = False
-        self.keep_alive = True
-        self.disconnected = False
-        self.sent = 0
-
-    @property
-    def message_event(self) -> _ReadyCycle:
-        """Nobody waits for a message."""
-        return self
-
-    def set(self) -> None:
-        """See `message_event`."""
 
 
 class _Output:

@@ -9,7 +9,13 @@ import pytest
 from mirror.errors import UnavailableError
 from mirror.server import crowd as crowd_module
 from mirror.server.crowd import Crowd
-from mirror.server.in_time import in_time
+
+
+async def in_crowd(seconds, waiting, crowd, registry):
+    limit = asyncio.timeout(seconds)
+    with crowd.wait(registry, limit):
+        async with limit:
+            return await waiting
 
 
 async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away(
@@ -25,7 +31,7 @@ async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away
     names = ["good", "hangs", "hangs", "hangs", "hangs", "good"]
     tasks = []
     for name in names:
-        tasks.append(asyncio.create_task(in_time(60, wait(), crowd, name)))  # type: ignore[arg-type]
+        tasks.append(asyncio.create_task(in_crowd(60, wait(), crowd, name)))
         await asyncio.sleep(0.01)
     assert [task.done() for task in tasks] == [False, True, True, False, False, False]
     for task in tasks[1:3]:
@@ -41,8 +47,8 @@ async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away
 async def test_who_is_out_of_time_or_cancelled_leaves() -> None:
     crowd = Crowd()
     with pytest.raises(TimeoutError):
-        await in_time(0.01, asyncio.sleep(60), crowd, "slow")
-    task = asyncio.create_task(in_time(60, asyncio.sleep(60), crowd, "slow"))  # type: ignore[arg-type]
+        await in_crowd(0.01, asyncio.sleep(60), crowd, "slow")
+    task = asyncio.create_task(in_crowd(60, asyncio.sleep(60), crowd, "slow"))
     await asyncio.sleep(0.01)
     task.cancel()
     await asyncio.wait([task])

@@ -1,15 +1,11 @@
-"""Answers to requests for what the store has at hand, made in one step: without a task and an app.
-
-To find and send a small object takes less time than all that otherwise stands around it. The same rules hold here, and
-the answer is the same, byte for byte. Whatever is not plain is left to the ordinary way, and so is the rest of a file
-that breaks off.
-"""
+"""Answers for cached objects that were built without the app. The server now sends every request through the app."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.content.cached_files import read_cached
 from mirror.content.source import FileBody, MemoryBody, read_chunks
@@ -17,12 +13,12 @@ from mirror.content.trace import ResponseRecord
 from mirror.errors import RequestError, UnavailableError
 from mirror.oci import ByteRange, Digest
 from mirror.peers.headers import READER_HEADER, read_member
-from mirror.registry.middleware import is_for_this_machine
-from mirror.registry.request import READ, read_headers, read_path, read_request
+from mirror.registry.middleware import _header, _is_loopback, _names_loopback
+from mirror.registry.request import read_headers, read_path, read_request
 from mirror.registry.response import COPIED_BYTES_MAX, ContentResponse
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator
 
     from starlette.types import Scope
 
@@ -31,8 +27,45 @@ if TYPE_CHECKING:
 
 Headers = list[tuple[bytes, bytes]]
 
+READ: Final = "skvaller.read"
 _CONDITIONS: Final = frozenset({"if-none-match", "if-range"})
 _READER: Final = READER_HEADER.lower()
+
+
+def is_for_this_machine(scope: Scope, _url: bytes = b"") -> bool:
+    """Whether `LoopbackMiddleware` accepts a request."""
+    client = scope.get("client")
+    return client is not None and _is_loopback(client[0]) and _names_loopback(_header(scope, b"host"))
+
+
+class ReadyAnswer(Protocol):
+    """An answer that needs no app. Its bytes are `data`, or those of a `file` at `positions`."""
+
+    status: int
+    headers: list[tuple[bytes, bytes]]
+    data: bytes | None
+    positions: range
+
+    @property
+    def file(self) -> int:
+        """The descriptor of the file."""
+        ...
+
+    def begin(self, progress: Callable[[], int]) -> None:
+        """The head is about to go out; `progress` tells how many bytes of the body did."""
+        ...
+
+    def rest(self, sent: int) -> AsyncGenerator[bytes, None]:
+        """What is missing of a file that broke off after so many bytes. May raise anything."""
+        ...
+
+    def end(self, source_s: float, *, complete: bool) -> None:
+        """All was sent, or not; the file was waited for so long."""
+        ...
+
+
+FindAnswer = Callable[[bytes, "Scope"], ReadyAnswer | None]
+"""The answer to a GET of this URL, with what is known of its scope so far; None: the app gives it."""
 
 
 class AtHand:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mirror.server.in_time import in_time
+from mirror.retired.in_time import in_time
 
 LONG_S = 60.0
 
