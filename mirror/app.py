@@ -412,7 +412,8 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     watch = HerdWatch(parts.of, peers, cluster)
 
     holdings = Provenance(store, agent.policy)
-    authorization = Authorization(upstream, agent.policy, clock=time.time, key=secrets.token_bytes(32))
+    stored = FirstOf([holdings, peers])
+    authorization = Authorization(upstream, agent.policy, clock=time.time, key=secrets.token_bytes(32), stored=stored)
     in_step = InStep(parts.of, watch.part_of, slots=settings.upload_slots, chains=partial(_chains, agent))
     stack.push_async_callback(in_step.aclose)
     pull = Pull(

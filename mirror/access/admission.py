@@ -117,8 +117,10 @@ class Switched:
         return self._store.at_hand(request)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """As the source does. For a protected registry only the store answers: the peer takes that as provenance."""
         self._check(request)
+        if self._store is not None and Protection.parse(request.protection).covers(request.repository.registry):
+            return await self._store.resolve(request)
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:

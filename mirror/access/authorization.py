@@ -1,19 +1,19 @@
-"""Who may have what this node or a peer holds of a protected registry: those whom the registry lets in.
+"""Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
 
-The agent has no credentials and decides nothing itself. For a registry with `authorize = "upstream"` it asks the
-registry, by HEAD and with the client's own header, before it gives anything, and passes a refusal on as it came. A
-yes is kept for `YES_S` under (repository, hash of the header), and not past the end of a token that says when it ends.
-A repository that the registry shows to nobody in particular is public, and needs no more.
+The agent has no credentials. It asks the registry with the client's own header, and relays a refusal. A request needs
+two things:
 
-Being let into a repository is one thing, what is in it another: a digest of another repository could be asked for in
-its name. So each object has to be *attested* as well: the registry said so itself, or it is listed in a manifest
-that was attested, which the registry checked when it was pushed. (It does not check what a manifest says to be
-elsewhere, with `urls`, so these do not count here.) It is attested as a manifest or as a blob: a registry never
-looks into a blob, so one that reads like a manifest lists nothing. And whatever any registry says, content that is held
-is given in the names alone under which it is known to be held: `mirror.access.provenance`.
+1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
+   `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. A repository that the registry
+   serves anonymously is public.
+2. The repository has the object. Either the registry said so (it is *attested*), or a manifest of the repository lists
+   it and some node stores it under that repository (`mirror.access.provenance`). A manifest alone proves nothing: its
+   author can list any digest, and objects in flight are shared between all repositories of a registry.
 
-The price: one or two HEADs for each pull, and nothing from here for those who were not let in some minutes ago while
-the registry is away.
+Only an outage lets `unreachable = "open"` admit everybody. `mirror.upstream.refusals` defines what that is, and
+`mirror.upstream.source.Upstream.authorize` what counts as proof.
+
+The cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from mirror.content.manifest import listed
 from mirror.content.source import MemoryBody, read_all
+from mirror.content.trace import RequestTrace
 from mirror.errors import RefusedError, SourceError, UnavailableError
 from mirror.oci import MANIFEST_BYTES_MAX, Digest, Kind
 from mirror.upstream.challenge import Challenge, expires_at
+from mirror.upstream.refusals import InconclusiveError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.access.policy import Policy
-    from mirror.content.source import Content, Request
+    from mirror.content.source import Content, Request, Source
     from mirror.oci import Descriptor, Repository
     from mirror.upstream.source import Attesting
 
@@ -54,18 +56,30 @@ _ANYBODY: Final = b""
 
 
 class Authorization:
-    """Asks the registries, and remembers. `key` makes the hashes of headers; `clock` is in seconds of Unix time."""
+    """Asks the registries, and caches their answers. `key` hashes headers; `clock` is in seconds of Unix time.
+
+    `stored` describes the objects that some node stores under the requested repository. It is needed wherever
+    objects in flight are shared; without it, manifests are trusted.
+    """
 
     def __init__(
-        self, upstream: Attesting, policy: Callable[[], Policy], *, clock: Callable[[], float], key: bytes
+        self,
+        upstream: Attesting,
+        policy: Callable[[], Policy],
+        *,
+        clock: Callable[[], float],
+        key: bytes,
+        stored: Source | None = None,
     ) -> None:
         self._upstream = upstream
+        self._stored = stored
         self._policy = policy
         self._clock = clock
         self._key = key
         self._admitted: _Remembered[tuple[Repository, bytes]] = _Remembered(CLIENTS_MAX, clock)
         self._private: _Remembered[Repository] = _Remembered(CLIENTS_MAX, clock)
         self._attested: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
+        self._listed: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
 
     def admits(self, repository: Repository, authorization: str | None) -> bool:
         """Whether a client with this header is known to be let into the repository, or need not be."""
@@ -75,23 +89,25 @@ class Authorization:
             or (repository, self._hash(authorization)) in self._admitted
         )
 
-    def admits_unasked(self, repository: Repository, authorization: str | None) -> bool:
-        """The same while the registry does not answer."""
-        return self._policy().opens_unasked(repository.registry) or self.admits(repository, authorization)
+    def admits_unasked(
+        self, repository: Repository, authorization: str | None, failure: UnavailableError | None = None
+    ) -> bool:
+        """The same after asking the registry ended in `failure`; None stands for an outage."""
+        return self._opens(repository.registry, failure) or self.admits(repository, authorization)
 
     async def check(self, request: Request) -> None:
         """Let a request by digest pass, or raise what goes back to the client."""
-        repository, attested = request.repository, (request.repository, request.kind, request.digest)
+        repository = request.repository
         if not self._policy().is_protected(repository.registry):
             return
-        if self.admits(repository, request.authorization) and attested in self._attested:
+        if self.admits(repository, request.authorization) and await self._is_in_repository(request):
             return
         try:
             await self.resolve(request)
         except UnavailableError as error:
-            if not self._policy().opens_unasked(repository.registry):
+            if not self._opens(repository.registry, error):
                 raise
-            log.warning("%s is not asked whom to let in: %s", repository.registry, error)
+            log.warning('serving %s without authorization (unreachable = "open"): %s', repository, error)
 
     async def resolve(self, request: Request) -> Descriptor:
         """What a protected registry says of an object to this client; a yes is remembered. Raises `SourceError`."""
@@ -115,16 +131,34 @@ class Authorization:
         self._attested.add((repository, kind, digest), self._clock() + YES_S)
 
     async def listing(self, request: Request, content: Content) -> Content:
-        """The same content; if it is a manifest of a protected registry, what it lists is attested."""
+        """The same content; if it is a manifest of a protected registry, what it lists is remembered."""
         is_whole_manifest = request.kind is Kind.MANIFEST and content.positions and not content.partial
         if not (is_whole_manifest and self._policy().is_protected(request.repository.registry)):
             return content
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         for each in listed(data):
             if not each.elsewhere:
-                self.attested(request.repository, each.kind, each.digest)
+                self._listed.add((request.repository, each.kind, each.digest), self._clock() + YES_S)
         content.body = MemoryBody(data)
         return content
+
+    async def _is_in_repository(self, request: Request) -> bool:
+        """Whether the object is known to be in the repository without asking the registry."""
+        wanted = (request.repository, request.kind, request.digest)
+        if wanted in self._attested:
+            return True
+        if wanted not in self._listed:
+            return False
+        if self._stored is not None:
+            try:
+                await self._stored.resolve(replace(request, missed=set(), trace=RequestTrace()))
+            except SourceError:
+                return False
+        return True
+
+    def _opens(self, registry: str, failure: UnavailableError | None) -> bool:
+        """Whether `unreachable = "open"` applies after this failure."""
+        return self._policy().opens_unasked(registry) and not isinstance(failure, InconclusiveError)
 
     async def _as_anybody(self, request: Request, refusal: RefusedError) -> Descriptor | None:
         """What the registry says to nobody in particular, when the client did not say who it is; None: nothing."""

@@ -83,7 +83,7 @@ class KnownLists:
             failure = UnavailableError(f"{request.repository.registry} did not answer within {ASKED_S_MAX:g} s")
         except UnavailableError as error:
             failure = error
-        if not self._authorization.admits_unasked(request.repository, request.authorization):
+        if not self._authorization.admits_unasked(request.repository, request.authorization, failure):
             raise failure
         listing = self._tags(request) if request.subject is None else await self._referrers(request, request.subject)
         if listing is None:

@@ -16,7 +16,8 @@ leaves ports out, so what it notes of a host is that of the port that a rule nam
 Everything else is not found here, and comes from another node or the registry itself. This stands before the store on
 both faces. It costs one question to the runtime for each object, the first time.
 
-What is in flight is shared in the name of one registry only, after that registry said yes to each who asks.
+An object in flight is shared within one registry, and only with clients that the registry authorized for that object
+(`mirror.access.authorization`).
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ class Tags:
         except UnavailableError as error:
             # Looked up anew: others may have told something while the registry was waited for.
             last = self._knowledge.known(repository, tag, self._clock()).last
-            if last is None or not self._authorization.admits_unasked(*client):
+            if last is None or not self._authorization.admits_unasked(*client, error):
                 raise
             log.warning("%s:%s is the cluster's last known: %s", repository, tag, error)
             return await self._describe(request, last)

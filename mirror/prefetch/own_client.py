@@ -23,6 +23,7 @@ from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.client import Client
 from mirror.upstream.proxies import Proxies
+from mirror.upstream.refusals import REDIRECTED_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -121,6 +122,11 @@ class OwnConnection:
             return response
         response.close()
         if response.status in {401, 403}:
+            if other := response.headers.get(REDIRECTED_HEADER):
+                raise PullFailedError(
+                    f"the registry redirects to {other}, which requires a login. Credentials of prefetch_auth_file "
+                    "go only to the registry that they are for: name the image by the host that serves it"
+                )
             shown = "with the credentials of prefetch_auth_file" if self._login else "without credentials"
             raise PullFailedError(f"the registry refuses it {shown}")
         if response.status == 404:
@@ -138,9 +144,12 @@ class OwnConnection:
             raise UnavailableError(f"the agent's own client port does not answer: {reason(error)}") from error
 
     async def _authorize(self, refusal: Response) -> dict[str, str]:
-        """What the registry wants to see: a token, or else name and password themselves."""
+        """The header that answers a challenge: a token, or else the password.
+
+        A host that the registry redirects to does not get the password, nor does its token server.
+        """
         basic = None
-        if self._login:
+        if self._login and REDIRECTED_HEADER not in refusal.headers:
             secret = f"{self._login.username}:{self._login.password}"
             basic = f"Basic {base64.b64encode(secret.encode()).decode()}"
         if challenge := Challenge.find(

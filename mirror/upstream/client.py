@@ -13,6 +13,7 @@ import asyncio
 import ssl
 from typing import TYPE_CHECKING, Final
 
+from mirror.error_words import in_words
 from mirror.http1.messages import write_request
 from mirror.http1.pool import Pool
 from mirror.upstream.connecting import LOGIN_WANTED, ConnectError, Connector, ProxyRefusedError, Route
@@ -42,6 +43,10 @@ _CERTIFICATE_REFUSED: Final = frozenset({400, 495, 496})
 """nginx completes the handshake with a wrong client certificate, and then answers with one of these."""
 _NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
 """What OpenSSL reports when a server answers the handshake in plain text."""
+
+
+class RedirectError(OSError):
+    """The server answered with a redirect, and following it failed."""
 
 
 class Client:
@@ -76,23 +81,28 @@ class Client:
         """
         place = Url.parse(url)
         home, has_left = place.origin, False
-        for _ in range(REDIRECTS_MAX + 1):
+        for redirects in range(REDIRECTS_MAX + 1):
             is_home = is_same_server(home, place.origin)
             has_left |= not is_home
             fields = [*without(private, headers), *headers] if is_home else headers
             if has_left:
                 fields = self._challengers.allowed(home, place.origin, fields)
             ask = self._ask_tls_first if tls_first and place.origin == home else self._ask_each_certificate
-            response = await ask(method, place, fields, tls if isinstance(tls, tuple) else (tls,))
+            try:
+                response = await ask(method, place, fields, tls if isinstance(tls, tuple) else (tls,))
+            except OSError as error:
+                if redirects:
+                    raise RedirectError(f"it redirects to {place.origin}: {in_words(error)}") from error
+                raise
             location = response.headers.get("Location") if response.status in _REDIRECTS else None
             if location is None:
                 if response.status == 401:
                     self._challengers.challenged(home, place.origin, headers)
-                response.url = place
+                response.other_origin = "" if is_home else str(place.origin)
                 return response
             response.close()
             place = place.join(location)
-        raise OSError(f"it sent more than {REDIRECTS_MAX} redirects")
+        raise RedirectError(f"it sent more than {REDIRECTS_MAX} redirects")
 
     async def aclose(self) -> None:
         """Close all connections; responses in progress break off."""

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-    from mirror.upstream.urls import Url
 else:
     __getattr__ = released.names_of(__name__)
 
@@ -134,8 +133,8 @@ class Response(ResponseParser):
 
     def __init__(self, connection: Connection, silence_s: float, *, has_body: bool) -> None:
         super().__init__(HEAD_BYTES_MAX, has_body=has_body)
-        self.url: Url | None = None
-        """The URL that answered, after all redirects."""
+        self.other_origin = ""
+        """The server that sent it, if a redirect led away from the one that was asked."""
         self._connection: Connection | None = connection
         self._silence_s = silence_s
         self._has_begun = False

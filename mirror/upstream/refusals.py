@@ -1,4 +1,7 @@
-"""What it means when a registry does not give what was asked for, and for how long it wants to be left alone.
+"""Classifies a registry's answers without content: a refusal, a rate limit, an error or an outage.
+
+An *outage* is the absence of an answer: no connection, a timeout, or a gateway that reports one of these (502, 503 or
+504 without Retry-After). Everything else shows that the registry is up, so `unreachable = "open"` does not apply.
 
 Source: RFC 9110 sections 10.2.3 (Retry-After) and 5.6.7 (dates); RFC 6585 section 4 (429).
 """
@@ -6,7 +9,7 @@ Source: RFC 9110 sections 10.2.3 (Retry-After) and 5.6.7 (dates); RFC 6585 secti
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
@@ -15,7 +18,7 @@ from mirror.content.streamed_body import read_whole
 from mirror.errors import OverQuotaError, RefusedError, UnavailableError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from mirror.upstream.connection import Response
 
@@ -29,6 +32,29 @@ RETRY_S_MAX: Final = 3600.0
 REFUSAL_BYTES_MAX: Final = 64 * 1024
 
 RELAYED_HEADERS: Final = ("WWW-Authenticate", "Content-Type", "Docker-Distribution-Api-Version", "Retry-After")
+REDIRECTED_HEADER: Final = "Skvaller-Redirected-To"
+"""Added to a refusal that comes from another host than the registry, after a redirect. It names that host."""
+
+_GATEWAY_ERRORS: Final = frozenset({502, 503, 504})
+
+
+class OutageError(UnavailableError):
+    """The registry did not answer."""
+
+
+class InconclusiveError(UnavailableError):
+    """The registry is up, and neither authorized nor refused the client: a login page, a rate limit, an error."""
+
+
+@contextmanager
+def inconclusive_unless_outage() -> Iterator[None]:
+    """Turn every `UnavailableError` that is not an `OutageError` into an `InconclusiveError`."""
+    try:
+        yield
+    except OutageError:
+        raise
+    except UnavailableError as error:
+        raise InconclusiveError(str(error), error.retry_s) from error
 
 
 async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:
@@ -40,18 +66,21 @@ async def read_failure(registry: str, response: Response, read_s_max: float) -> 
     try:
         status, retry_s = response.status, read_retry_s(response.headers)
         if status == 429 or (status >= 500 and retry_s is not None):
-            message = f"{registry} answered {status}: it wants to be left alone for a while"
+            message = f"{registry} answered {status}: it limits the request rate, or is overloaded"
             return OverQuotaError(message, retry_s or RETRY_QUOTA_S)
         if status == 501:  # it does not know the method, which others call 405
             status = 405
         if not 400 <= status < 500:
-            return UnavailableError(f"{registry} answered {status}", RETRY_S)
+            is_outage = status in _GATEWAY_ERRORS and not response.other_origin
+            return (OutageError if is_outage else UnavailableError)(f"{registry} answered {status}", RETRY_S)
         with suppress(OSError, ValueError):
             async with asyncio.timeout(read_s_max):
                 body = await read_whole(response, REFUSAL_BYTES_MAX)
     finally:
         response.close()
     headers = tuple((name, value) for name in RELAYED_HEADERS for value in response.headers.getall(name, ()))
+    if response.other_origin:
+        headers += ((REDIRECTED_HEADER, response.other_origin),)
     return RefusedError(status, headers, body)
 
 

@@ -40,12 +40,12 @@ from mirror.errors import CorruptError, RefusedError, SourceError, UnavailableEr
 from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Descriptor, Digest, Kind
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import is_basic, read_token
-from mirror.upstream.client import Client, without
+from mirror.upstream.client import Client, RedirectError, without
 from mirror.upstream.condition import Condition
 from mirror.upstream.endpoints import Endpoint
 from mirror.upstream.logins import Logins
 from mirror.upstream.proxies import Proxies
-from mirror.upstream.refusals import read_failure
+from mirror.upstream.refusals import OutageError, inconclusive_unless_outage, read_failure
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -73,6 +73,10 @@ MIRROR_S_MAX: Final = 4.0
 
 GREETING_S_MAX: Final = 4.0
 """How long a registry may take to say whether it wants to know who asks."""
+
+HASHED_BYTES_MAX: Final = 64 * 1024
+"""An answer up to this size that does not name its digest authorizes a client only if it hashes to that digest: it
+could be a login prompt. Raising it costs the registry more bytes for each node."""
 
 FIRST_BYTE: Final = ByteRange(0, 0)
 _USUAL: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encoding", "identity"))
@@ -125,14 +129,15 @@ class Upstream:
             return await self._first(request, self._describe)
 
     async def authorize(self, request: Request) -> Descriptor:
-        """May this client have the object? Asks the registry itself alone.
+        """Describe the object if the registry itself, not a mirror, proves that it serves it to this client.
 
-        Blobs are asked for by GET, for one byte: many registries lead to storage elsewhere, whose links are signed for
-        GET and refuse HEAD.
+        Raises `RefusedError` for a refusal, `OutageError` when there is no answer, and `InconclusiveError` for every
+        other answer. Blobs are requested with GET, for one byte: many registries redirect to storage whose links are
+        signed for GET only.
         """
         itself = self._itself(request.repository.registry)
-        describe = self._describe if request.kind is Kind.MANIFEST else self._describe_blob
-        with request.trace.failures_of("upstream"):
+        describe = self._describe if request.kind is Kind.MANIFEST else self._prove_blob
+        with inconclusive_unless_outage(), request.trace.failures_of("upstream"):
             return await describe(itself, request)
 
     async def open(self, request: Request) -> Content:
@@ -189,12 +194,13 @@ class Upstream:
         headers = {"User-Agent": request.user_agent} if request.user_agent else {}
         if request.authorization is not None:
             headers["Authorization"] = request.authorization
-        response = await self._send("GET", registry, self._itself(registry), request.path, headers)
-        if response.status != 200:
-            raise await read_failure(registry, response, READ_TIMEOUT_S)
-        if is_page(response):
-            response.close()
-            raise UnavailableError(f"{registry} answered with a page for people instead of a list")
+        with inconclusive_unless_outage():
+            response = await self._send("GET", registry, self._itself(registry), request.path, headers)
+            if response.status != 200:
+                raise await read_failure(registry, response, READ_TIMEOUT_S)
+            if is_page(response):
+                response.close()
+                raise UnavailableError(f"{registry} answered with a web page instead of a list")
         try:
             body = await _read(response, LISTING_BYTES_MAX, registry)
         except UnavailableError as error:
@@ -275,6 +281,22 @@ class Upstream:
         response.close()
         return read_head(request, response)[0]
 
+    async def _prove_blob(self, endpoint: Endpoint, request: Request) -> Descriptor:
+        """Describe a blob, if the answer is that blob: a login page has status 200 too, and may support ranges."""
+        request = request.in_part(FIRST_BYTE)
+        response = await self._ask("GET", endpoint, request)
+        response.close()
+        is_named = response.headers.get("Docker-Content-Digest") == str(request.digest)
+        if is_page(response) and not is_named:
+            raise UnavailableError(f"{request.repository.registry} answered with a web page instead of a blob")
+        descriptor = read_head(request, response)[0]
+        if not is_named and (descriptor.size or 0) <= HASHED_BYTES_MAX:
+            whole = await self._ask("GET", endpoint, request.in_part(None))
+            data = await _read(whole, HASHED_BYTES_MAX, request.repository.registry, decodes=False)
+            if not request.digest.matches(data):
+                raise CorruptError(f"{len(data)} bytes from {request.repository.registry} are not {request.digest}")
+        return descriptor
+
     async def _describe_manifest(self, endpoint: Endpoint, request: Request) -> Descriptor:
         """Read the manifest itself. A page for people is none, whatever its status: it must not become a tag."""
         registry = request.repository.registry
@@ -327,7 +349,9 @@ class Upstream:
             )
         except (OSError, ValueError) as error:
             self.condition.silent(registry, reason(error))
-            raise UnavailableError(f"{registry} does not answer: {reason(error)}") from error
+            is_outage = isinstance(error, OSError) and not isinstance(error, RedirectError)
+            failure = OutageError if is_outage else UnavailableError
+            raise failure(f"{registry} does not answer: {reason(error)}") from error
         self.condition.answered(registry)
         return response
 
@@ -372,11 +396,11 @@ class _CountedBody(ObservedBody):
         await super().aclose()
 
 
-async def _read(response: Response, bytes_max: int, server: str) -> bytes:
-    """The whole body of an answer that is no object, decoded. Raises `UnavailableError`; closes the response."""
+async def _read(response: Response, bytes_max: int, server: str, *, decodes: bool = True) -> bytes:
+    """The whole body of a small answer. Raises `UnavailableError`; closes the response."""
     try:
         async with asyncio.timeout(BODY_S_MAX):
-            return decode(await read_whole(response, bytes_max), read_encoding(response), bytes_max)
+            return decode(await read_whole(response, bytes_max), read_encoding(response) if decodes else "", bytes_max)
     except (OSError, ValueError) as error:
         raise UnavailableError(f"{server} broke off: {reason(error)}") from error
     finally:

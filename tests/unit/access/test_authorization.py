@@ -234,5 +234,5 @@ async def test_what_is_remembered_is_bounded(stage: Stage, monkeypatch: pytest.M
 async def test_no_header_is_kept(stage: Stage) -> None:
     await stage.authorization.check(manifest_of(ALICE))
     remembered = [vars(each) for each in vars(stage.authorization).values() if hasattr(each, "_ends")]
-    assert len(remembered) == 3
+    assert len(remembered) == 4
     assert "alice" not in repr(remembered).lower()

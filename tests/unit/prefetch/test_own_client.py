@@ -14,6 +14,7 @@ from mirror.prefetch.credentials import Login
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pods import OWN_CLIENT
 from mirror.prefetch.pullers import PullFailedError
+from mirror.upstream.refusals import REDIRECTED_HEADER
 
 LAYER = b"0123456789"
 MANIFEST = json.dumps({"mediaType": OCI_MANIFEST, "layers": [{"digest": str(Digest.of(LAYER)), "size": 10}]}).encode()
@@ -27,11 +28,14 @@ class Agent:
         self.tokens = 0
         self.asked = []
         self.status = 200
+        self.challenge = {"WWW-Authenticate": 'Bearer realm="https://tokens.test/"'}
+        self.shown = []
 
     async def answer(self, request):
         self.asked.append((request.method, request.headers["User-Agent"], request.query["ns"]))
-        if request.headers.get("Authorization") != f"Bearer {self.tokens}":
-            return web.Response(status=401, headers={"WWW-Authenticate": 'Bearer realm="https://tokens.test/"'})
+        self.shown.append(request.headers.get("Authorization"))
+        if self.shown[-1] != f"Bearer {self.tokens}":
+            return web.Response(status=401, headers=self.challenge)
         if self.status != 200:
             return web.Response(status=self.status)
         data = LAYER if "blobs" in request.path else MANIFEST
@@ -41,6 +45,9 @@ class Agent:
         return web.Response(body=data[part or 0 :], headers=headers, status=206 if part else 200)
 
     async def give_token(self, registry, challenge, authorization):
+        self.shown.append(authorization)
+        if authorization is None:
+            return "anonymous"
         assert (registry, challenge.realm, authorization) == ("registry.test", "https://tokens.test/", "Basic YTpi")
         self.tokens += 1
         return str(self.tokens)
@@ -80,3 +87,12 @@ async def test_why_nothing_came_is_told(agent, status, error, said):
     async with agent.client.connect(REPOSITORY, Login("a", "b")) as connection:
         with pytest.raises(error, match=said):
             await connection.manifests(TAG)
+
+
+@pytest.mark.parametrize("challenge", ['Bearer realm="https://tokens.test/"', "Basic"])
+async def test_the_password_does_not_answer_the_challenge_of_a_host_that_the_registry_redirects_to(agent, challenge):
+    agent.challenge = {"WWW-Authenticate": challenge, REDIRECTED_HEADER: "https://other.test"}
+    async with agent.client.connect(REPOSITORY, Login("a", "b")) as connection:
+        with pytest.raises(PullFailedError, match=r"redirects to https://other\.test"):
+            await connection.manifests(TAG)
+    assert set(agent.shown) <= {None, "Bearer anonymous"}

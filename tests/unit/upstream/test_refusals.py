@@ -11,7 +11,7 @@ from mirror.errors import OverQuotaError, UnavailableError
 from mirror.herd.leases import PATIENCE_S
 from mirror.oci import Digest, Kind, Repository
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.refusals import RETRY_QUOTA_S, RETRY_S, RETRY_S_MAX, read_retry_s
+from mirror.upstream.refusals import RETRY_QUOTA_S, RETRY_S, RETRY_S_MAX, OutageError, read_retry_s
 from mirror.upstream.source import Upstream
 from tests.serving import answering, scripted
 
@@ -51,7 +51,8 @@ def test_any_retry_after_can_be_read(text: str, date: str) -> None:
         ("429 Too Many Requests", [], OverQuotaError, RETRY_QUOTA_S),
         ("429 Too Many Requests", ["Retry-After: 4"], OverQuotaError, 4),
         ("503 Unavailable", ["Retry-After: 4"], OverQuotaError, 4),
-        ("503 Unavailable", [], UnavailableError, RETRY_S),
+        ("503 Unavailable", [], OutageError, RETRY_S),
+        ("500 Oops", [], UnavailableError, RETRY_S),
     ],
 )
 async def test_a_registry_that_has_had_enough_is_left_alone(

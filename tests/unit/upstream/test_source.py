@@ -22,8 +22,8 @@ from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, 
 from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
-from mirror.upstream.refusals import REFUSAL_BYTES_MAX
-from mirror.upstream.source import Upstream
+from mirror.upstream.refusals import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
+from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.serving import HOST, Heard, Script, answering, free_port, scripted
 
 REGISTRY = "registry.test"
@@ -32,6 +32,7 @@ BLOB = b"0123456789" * 10
 DIGEST = Digest.of(BLOB)
 MANIFEST = b'{"config": {}, "layers": []}'
 TYPE = "Content-Type: application/vnd.oci.image.manifest.v1+json"
+NAMED = f"Docker-Content-Digest: {DIGEST}"
 
 
 def wanted(reference: Digest | Tag = DIGEST, **fields: object) -> Request:
@@ -63,7 +64,7 @@ async def test_credentials_that_lie_on_the_node_are_not_used(monkeypatch: pytest
     netrc = tmp_path / "netrc"
     netrc.write_text(f"machine {HOST} login operator password secret\n")
     monkeypatch.setenv("NETRC", str(netrc))
-    async with scripted(answering("200 OK", ["Content-Length: 1"], b"0")) as server:
+    async with scripted(answering("200 OK", [NAMED, "Content-Length: 1"], b"0")) as server:
         async with upstream_at(server.url) as upstream:
             for authorization in (None, "Bearer token"):
                 await upstream.authorize(wanted(authorization=authorization))
@@ -74,7 +75,7 @@ async def test_a_proxy_gets_the_credentials_of_its_url_alone(monkeypatch: pytest
     netrc = tmp_path / "netrc"
     netrc.write_text(f"machine {HOST} login other password other\n")
     monkeypatch.setenv("NETRC", str(netrc))
-    async with scripted(answering("200 OK", ["Content-Length: 1"], b"0")) as proxy:
+    async with scripted(answering("200 OK", [NAMED, "Content-Length: 1"], b"0")) as proxy:
         for credentials in ("", "proxy:secret@"):
             monkeypatch.setenv("http_proxy", proxy.url.replace("://", f"://{credentials}"))
             async with upstream_at("http://registry.test") as upstream:
@@ -530,13 +531,13 @@ async def test_whether_a_client_may_have_an_object_the_registry_itself_is_asked(
 
 
 async def test_a_blob_is_attested_by_its_first_byte_since_storage_refuses_head() -> None:
+    part = f"Content-Range: bytes 0-0/{HASHED_BYTES_MAX + 1}"
+
     async def storage_script(heard: Heard, writer: asyncio.StreamWriter) -> None:
         if heard.method == "HEAD":
             await answering("403 Forbidden", ["Content-Length: 0"])(heard, writer)
         else:
-            await answering("206 Partial Content", ["Content-Range: bytes 0-0/100", "Content-Length: 1"], b"0")(
-                heard, writer
-            )
+            await answering("206 Partial Content", [part, "Content-Length: 1"], b"0")(heard, writer)
 
     async with scripted(storage_script) as storage:
         redirect = answering("307 Temporary Redirect", [f"Location: {storage.url}/x", "Content-Length: 0"])
@@ -602,7 +603,7 @@ async def test_headers_that_are_set_go_along_with_all_their_values_and_give_way_
 
 
 async def test_a_protected_registry_is_asked_with_no_credentials_but_the_clients() -> None:
-    async with scripted(answering("200 OK", ["Content-Length: 1"], b"0")) as server:
+    async with scripted(answering("200 OK", [NAMED, "Content-Length: 1"], b"0")) as server:
         itself = Endpoint(server.url, headers=(("X-Key", "1"), ("authorization", "Basic own")))
         registries = Registries({})
         registries.replace({}, {REGISTRY: ExistingHosts(itself=itself)}, lambda name: name == REGISTRY)
@@ -613,3 +614,49 @@ async def test_a_protected_registry_is_asked_with_no_credentials_but_the_clients
                 await upstream.list(ListingRequest(REPOSITORY, authorization=authorization))
     heard = [(each.headers.get("authorization"), each.headers["x-key"]) for each in server.heard]
     assert heard == [(None, "1")] * 3 + [("Bearer client", "1")] * 3
+
+
+async def test_a_small_blob_that_storage_does_not_name_authorizes_by_its_hash() -> None:
+    async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
+        async with upstream_at(server.url) as upstream:
+            assert (await upstream.authorize(wanted())).size == len(BLOB)
+            with pytest.raises(InconclusiveError):
+                await upstream.authorize(wanted(Digest.of(b"another blob")))
+
+
+@pytest.mark.parametrize(
+    ("script", "failure"),
+    [
+        (slam, OutageError),
+        *((answering(f"{status} No", ["Content-Length: 0"]), OutageError) for status in (502, 503, 504)),
+        *((answering(f"{status} No", ["Content-Length: 0"]), InconclusiveError) for status in (204, 429, 500)),
+        (answering("503 No", ["Content-Length: 0", "Retry-After: 5"]), InconclusiveError),
+        (UNUSABLE["endless redirects"], InconclusiveError),
+        (UNUSABLE["a redirect to nowhere"], InconclusiveError),
+        (answering("200 OK", ["Content-Type: text/html", "Content-Length: 1000000"]), InconclusiveError),
+    ],
+)
+async def test_only_the_absence_of_an_answer_is_an_outage(script: Script, failure: type[UnavailableError]) -> None:
+    async with scripted(script) as server, upstream_at(server.url) as upstream:
+        for request in (wanted(), wanted(Tag("v1"))):
+            with pytest.raises(failure):
+                await upstream.authorize(request)
+        with pytest.raises(failure):
+            await upstream.list(ListingRequest(REPOSITORY))
+
+
+async def test_a_header_that_cannot_be_sent_is_no_outage() -> None:
+    async with scripted(slam) as server, upstream_at(server.url) as upstream:
+        with pytest.raises(InconclusiveError):
+            await upstream.authorize(wanted(authorization="Basic \x7f"))
+
+
+async def test_a_refusal_after_a_redirect_names_the_host_that_sent_it() -> None:
+    async with scripted(answering("401 No", ["WWW-Authenticate: Basic", "Content-Length: 0"])) as other:
+        async with scripted(answering("307 There", [f"Location: {other.url}/x", "Content-Length: 0"])) as server:
+            registries = Registries({REGISTRY: (Endpoint(server.url),), "other.test": (Endpoint(other.url),)})
+            async with Upstream(registries) as upstream:
+                for repository, named in ((REPOSITORY, other.url), (Repository("other.test", "app"), None)):
+                    with pytest.raises(RefusedError) as refusal:
+                        await upstream.open(Request(repository, Kind.BLOB, DIGEST))
+                    assert dict(refusal.value.headers).get(REDIRECTED_HEADER) == named
