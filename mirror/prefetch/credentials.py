@@ -1,22 +1,24 @@
-"""The credentials with which images are prefetched, from a Docker `config.json` on this node, such as a pull secret.
+"""Reads the credentials for prefetching from a Docker `config.json` on this node, such as a pull secret.
 
-They go to this node's runtime alone, and are read anew for each image. Credential helpers are not run.
+The file is read again for each image. Credential helpers are not run.
 
 Keys of `auths` are registries, as Docker and Kubernetes write them: `https://index.docker.io/v1/`, `registry:5000`,
-`registry/team`, `*.azurecr.io`. The most exact one counts.
+`registry/team`, `*.azurecr.io`. As in the kubelet, `*` matches within one label of the host, and ports must be equal.
+The longest path takes precedence, then an exact host.
+
+Source: Kubernetes, pkg/credentialprovider/keyring.go (`URLsMatch`).
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import logging
 import re
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-
-import orjson
 
 from mirror.error_words import in_words
 from mirror.oci import DOCKER_HUB
@@ -27,45 +29,77 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX: Final = 1024 * 1024
 _HUBS: Final = frozenset({"index.docker.io", "registry-1.docker.io"})
 _API: Final = re.compile(r"/v[12]/?$")
+_ENTRY: Final = '{"username": "...", "password": "..."}'
 
 log = logging.getLogger("mirror.prefetch")
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A name and a password, which no text shows."""
+    """A user name and a password. Neither appears in a representation."""
 
     username: str = field(repr=False)
     password: str = field(repr=False)
 
 
 def find_login(file: Path | None, repository: Repository) -> Login | None:
-    """The credentials for a repository; None without any. A file that cannot be read is logged. Blocks."""
-    if file is None:
+    """The credentials for a repository, or None. Logs why a file or a matching entry cannot be used. Blocks."""
+    document = None if file is None else _read(file)
+    if document is None:
         return None
+    entries = document.get("auths", {})
+    keys = sorted((key for key in entries if _covers(key, repository)), key=_precedence, reverse=True)
+    login = next(filter(None, (_login(entries[key]) for key in keys)), None)
+    helpers = document.get("credHelpers")
+    has_helper = isinstance(helpers, dict) and any(_covers(key, repository) for key in helpers)
+    if login is None and (keys or has_helper):
+        cause = "its entry has no user name and password"
+        if has_helper or document.get("credsStore"):
+            cause = "they are in a credential helper (credsStore or credHelpers), which the agent does not run"
+        log.warning(
+            'prefetch_auth_file: %s has no credentials for %s: %s. Write "%s": %s into "auths"',
+            *(file, repository.registry, cause, repository.registry, _ENTRY),
+        )
+    return login
+
+
+def _read(file: Path) -> dict[str, Any] | None:
     try:
         with file.open("rb") as opened:
-            document = orjson.loads(opened.read(FILE_BYTES_MAX))
-        places: dict[str, Any] = dict(document["auths"])
+            document = json.loads(opened.read(FILE_BYTES_MAX))  # detects a byte order mark, and UTF-16
     except OSError as error:
         log.warning("prefetch_auth_file: %s", in_words(error))
         return None
-    except (ValueError, KeyError, TypeError):  # the parser's own words may have a part of the file
-        log.warning('prefetch_auth_file: %s is no Docker config.json with "auths"', file)
-        return None
-    found = [(len(place), key) for key in places if _covers(place := _place(key), repository)]
-    return _login(places[max(found)[1]]) if found else None
+    except (ValueError, RecursionError):  # not logged: the parser's message may quote the file
+        document = None
+    if isinstance(document, dict) and isinstance(document.get("auths", {} if "credHelpers" in document else 0), dict):
+        return document
+    log.warning('prefetch_auth_file: %s is not a Docker config.json: {"auths": {"REGISTRY": %s}}', file, _ENTRY)
+    return None
 
 
-def _place(key: str) -> str:
-    """A registry, with a path if the key has one."""
-    host, slash, path = _API.sub("", key.partition("://")[2] or key).rstrip("/").partition("/")
-    return f"{DOCKER_HUB if host in _HUBS else host.lower()}{slash}{path}"
+def _split(key: str) -> tuple[str, str]:
+    """The registry and the path that a key names."""
+    host, _, path = _API.sub("", key.partition("://")[2] or key).rstrip("/").partition("/")
+    return DOCKER_HUB if host.lower() in _HUBS else host.lower(), path
 
 
-def _covers(place: str, repository: Repository) -> bool:
-    host, _, path = place.partition("/")
-    return fnmatchcase(repository.registry, host) and (not path or f"{repository.name}/".startswith(f"{path}/"))
+def _precedence(key: str) -> tuple[int, bool, int, str]:
+    registry, path = _split(key)
+    return len(path), "*" not in registry, len(registry), key
+
+
+def _covers(key: str, repository: Repository) -> bool:
+    registry, path = _split(key)
+    return _matches(repository.registry, registry) and (not path or f"{repository.name}/".startswith(f"{path}/"))
+
+
+def _matches(registry: str, pattern: str) -> bool:
+    if registry.startswith("["):  # an IPv6 address
+        return registry == pattern
+    (host, _, port), (hosts, _, wanted_port) = registry.partition(":"), pattern.partition(":")
+    labels, patterns = host.split("."), hosts.split(".")
+    return port == wanted_port and len(labels) == len(patterns) and all(map(fnmatchcase, labels, patterns))
 
 
 def _login(entry: object) -> Login | None:
@@ -73,8 +107,8 @@ def _login(entry: object) -> Login | None:
         return None
     username, password = entry.get("username"), entry.get("password")
     if encoded := entry.get("auth"):
-        try:
-            username, _, password = base64.b64decode(str(encoded)).decode().partition(":")
+        try:  # padding is optional, and surplus padding is ignored
+            username, _, password = base64.b64decode(f"{encoded}==").decode().partition(":")
         except ValueError:
             return None
     return Login(str(username), str(password)) if username and password else None

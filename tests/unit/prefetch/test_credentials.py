@@ -40,14 +40,55 @@ def test_keys_are_read_as_docker_and_kubernetes_write_them(tmp_path, key, reposi
     assert find_login(written(tmp_path, {key: auth("ann")}), repository) == Login("ann", "secret")
 
 
-@pytest.mark.parametrize("key", ["registry.test", "registry.test:5000/tea", "other.test"])
+@pytest.mark.parametrize(
+    "key", ["registry.test", "registry.test:5000/tea", "other.test", "*", "*:5000", "registry.*", "registry.test:*"]
+)
 def test_credentials_go_to_no_other_place(tmp_path, key):
     assert find_login(written(tmp_path, {key: auth("ann")}), APP) is None
 
 
 def test_the_most_exact_key_counts(tmp_path):
-    keys = {"*": auth("all"), "registry.test:5000/team": auth("team"), "registry.test:5000": auth("some")}
+    keys = {"registry*.test:5000": auth("all"), "registry.test:5000/team": auth("team"), APP.registry: auth("some")}
     assert find_login(written(tmp_path, keys), APP).username == "team"
+    assert find_login(written(tmp_path, keys), Repository(APP.registry, "other")).username == "some"
+
+
+@pytest.mark.parametrize(("key", "registry"), [("*.corp.example", "a.b.corp.example"), ("corp.*", "corp.evil.test")])
+def test_a_star_does_not_match_a_dot(tmp_path, key, registry):
+    assert find_login(written(tmp_path, {key: auth("ann")}), Repository(registry, "app")) is None
+
+
+@pytest.mark.parametrize("password", ["a", "ab", "abc"])
+def test_base64_padding_is_optional(tmp_path, password):
+    padded = auth("ann", password)["auth"]
+    for text in (padded, padded.rstrip("=")):
+        assert find_login(written(tmp_path, {APP.registry: {"auth": text}}), APP) == Login("ann", password)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_saved_on_windows_is_read(tmp_path, encoding):
+    file = written(tmp_path, {APP.registry: auth("ann")})
+    file.write_bytes(f"{file.read_text()}\r\n".encode(encoding))
+    assert find_login(file, APP) == Login("ann", "secret")
+
+
+@pytest.mark.parametrize(
+    ("document", "cause"),
+    [
+        ({"auths": {APP.registry: {}}, "credsStore": "desktop"}, "credential helper"),
+        ({"credHelpers": {APP.registry: "ecr-login"}}, "credential helper"),
+        ({"auths": {APP.registry: {"identitytoken": "hunter2"}}}, "no user name and password"),
+    ],
+)
+def test_an_entry_without_a_password_is_logged_with_what_to_write(tmp_path, caplog, document, cause):
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps(document))
+    assert find_login(file, Repository("other.test", "app")) is None
+    assert not caplog.text
+    assert find_login(file, APP) is None
+    assert cause in caplog.text
+    assert f'"{APP.registry}": {{"username"' in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 def test_a_name_and_a_password_are_taken_as_they_are(tmp_path):
