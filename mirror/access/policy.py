@@ -64,6 +64,15 @@ class Unreachable(Enum):
     """everybody is let in."""
 
 
+class Deleted(Enum):
+    """When the registry answers 404 for a tag whose image nodes still hold..."""
+
+    FAIL = "fail"
+    """the pull fails."""
+    KEEP = "keep"
+    """the agent serves the last known image, unless the registry is protected."""
+
+
 @dataclass(frozen=True, slots=True)
 class RegistryPolicy:
     """The rules for one registry; see `mirror.settings.registry_table` for what each key means."""
@@ -76,6 +85,7 @@ class RegistryPolicy:
     tag_ttl_s: float = TAG_TTL_S
     authorize: Authorize = Authorize.OPEN
     unreachable: Unreachable = Unreachable.CLOSED
+    deleted: Deleted = Deleted.FAIL
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
         """Whether an object of a repository of this registry, or a list of it (None), is mirrored.

@@ -17,11 +17,17 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, Final
 
-from mirror.access.policy import Authorize, RegistryPolicy, Tags, Unreachable
+from mirror.access.policy import Authorize, Deleted, RegistryPolicy, Tags, Unreachable
 from mirror.cluster.protection import find_rule, is_pattern
 from mirror.error_words import in_words
 from mirror.oci import DOCKER_HUB, InvalidReferenceError, is_registry, parse_registry
 from mirror.settings.options import read_flag
+from mirror.settings.patterns import (
+    hiding_image_pattern,
+    hiding_registry_pattern,
+    matches_some_image,
+    matches_some_registry,
+)
 from mirror.settings.spelling import question
 from mirror.tls import tls_context
 from mirror.upstream.endpoints import Endpoint, usual_endpoint
@@ -60,6 +66,7 @@ def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')
     values = {name: _read_table((name,), table, {**POLICY_KEYS, **PLACE_KEYS}) for name, table in tables.items()}
+    _check_patterns(values)
     values = _by_name(values)
     for name in _named_in_patterns(values):
         values.setdefault(name, values[find_rule(name, values)])
@@ -94,6 +101,30 @@ def split_words(text: str) -> Mapping[str, Mapping[str, Any]]:
             raise ValueError("NAME=URL or NAME=URL,KEY=VALUE, such as docker.io=https://cache.example.com")
         tables[name] = {"url": url, **dict(pair.split("=", 1) for pair in pairs)}
     return tables
+
+
+def _check_patterns(tables: Mapping[str, Mapping[str, Any]]) -> None:
+    """Raise `TableError` for a rule that can never match: it would look like protection, and do nothing."""
+    earlier: list[str] = []
+    for name, table in tables.items():
+        registry = _read_name(name)
+        if is_pattern(registry) and registry not in earlier:
+            if hiding := hiding_registry_pattern(registry, earlier):
+                raise TableError((name,), f'effect only above [registries."{hiding}"]: the first match applies')
+            earlier.append(registry)
+        for key in ("include", "exclude", "tag_rules"):
+            patterns = list(dict(table[key]) if key == "tag_rules" else table[key]) if key in table else []
+            for position, pattern in enumerate(patterns):
+                _check_image_pattern((name, key), registry, pattern)
+                if key == "tag_rules" and (hiding := hiding_image_pattern(pattern, patterns[:position])):
+                    raise TableError((name, key), f'"{pattern}" before "{hiding}": the first match applies')
+
+
+def _check_image_pattern(keys: tuple[str, ...], table: str, pattern: str) -> None:
+    registry = _registry_in(pattern) if is_pattern(table) else table
+    if not matches_some_image(_of_registry(registry, pattern) if registry else pattern):
+        allowed = "patterns of the form repository or repository:tag, with the repository in lower case"
+        raise TableError(keys, f'{allowed} ("{pattern}" matches no image)')
 
 
 def _protection(name: str, tables: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
@@ -145,12 +176,16 @@ def _registry_in(pattern: str) -> str:
 
 
 def _read_name(name: str) -> str:
-    if is_pattern(name):
+    if is_pattern(name) and matches_some_registry(name):
         return name.lower()
     try:
         return parse_registry(name)
     except InvalidReferenceError as error:
-        raise TableError((name,), f"the name of a registry, such as docker.io, or a pattern ({error})") from error
+        reason = str(error)
+        if "/" in name:
+            host = (name.partition("://")[2] or name).partition("/")[0]
+            reason = f'a rule applies to a whole registry, without a scheme or path: write [registries."{host}"]'
+        raise TableError((name,), f"the name of a registry, such as docker.io, or a pattern ({reason})") from error
 
 
 def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) -> dict[str, Any]:
@@ -199,7 +234,7 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
     if not place:
         return RegistrySettings(policy)
     if is_pattern(name):
-        raise TableError((name, next(iter(place))), "the name of one registry: a pattern has no place of its own")
+        raise TableError((name, next(iter(place))), "the name of one registry: a pattern cannot have an endpoint")
     mirrors = place.pop("mirrors", ())
     try:
         itself = _endpoint({"url": usual_endpoint(name).url, **place})
@@ -297,13 +332,11 @@ _FILE: Final = {"type": "string", "minLength": 1}
 _PATTERNS: Final = {"type": "array", "items": {"type": "string", "minLength": 1}}
 
 ENDPOINT_KEYS: Final[Mapping[str, Key]] = {
-    "url": Key(Endpoint.read_url, {"type": "string", "pattern": "^https?://"}, "Where it is, as http:// or https://."),
-    "override_path": Key(
-        _read_flag, _FLAG, "Whether `url` has the whole path up to a repository's name, so that no /v2 is put after it."
-    ),
-    "ca_file": Key(_read_certificates, _FILE, "Certificates (PEM) to trust beside the system's."),
-    "client_certificate_file": Key(_read_file, _FILE, "The certificate (PEM) that this node shows."),
-    "client_key_file": Key(_read_file, _FILE, "Its key (PEM), if that is not in the same file."),
+    "url": Key(Endpoint.read_url, {"type": "string", "pattern": "^https?://"}, "The registry's http or https URL."),
+    "override_path": Key(_read_flag, _FLAG, "Whether `url` already has the API path, so that /v2 is not appended."),
+    "ca_file": Key(_read_certificates, _FILE, "A custom CA (PEM), trusted in addition to the system's."),
+    "client_certificate_file": Key(_read_file, _FILE, "The client certificate (PEM) that this node presents."),
+    "client_key_file": Key(_read_file, _FILE, "The certificate's key (PEM), if it is not in the same file."),
 }
 
 PLACE_KEYS: Final[Mapping[str, Key]] = {
@@ -319,45 +352,50 @@ PLACE_KEYS: Final[Mapping[str, Key]] = {
                 "additionalProperties": False,
             },
         },
-        "Other mirrors to ask before `url`, in this order: tables with the keys of a place. They get no credentials; "
-        "what one refuses or does not have, the next is asked for.",
+        "Other mirrors to try before `url`, in order: tables with `url` and the keys above. They get no credentials. "
+        "If one refuses a request or lacks the object, the next one is tried.",
     ),
 }
 
 POLICY_KEYS: Final[Mapping[str, Key]] = {
-    "mirror": Key(_read_flag, _FLAG, "Whether this registry is mirrored at all. Default: true."),
+    "mirror": Key(_read_flag, _FLAG, "Whether this registry is mirrored. Default: true."),
     "include": Key(
-        _read_patterns, _PATTERNS, 'Patterns of the repositories, or `repository:tag`, that are. Default: ["*"].'
+        _read_patterns, _PATTERNS, 'Patterns of `repository` or `repository:tag` to mirror. Default: ["*"].'
     ),
-    "exclude": Key(_read_patterns, _PATTERNS, "Patterns of those that are not, although included. Default: none."),
+    "exclude": Key(_read_patterns, _PATTERNS, "Patterns not to mirror, even if they are included. Default: none."),
     "tags": Key(
         _member_of(Tags),
         {"enum": _values(Tags)},
-        "Who says what a tag means. upstream: the registry, each time; nodes that ask at the same moment share its "
-        "answer. cluster: any node that asked the registry less than tag_ttl_s ago, else the registry. Both: the last "
-        "known when it does not answer. never: nobody, so that tags are not mirrored. Default: upstream.",
+        "How tags are resolved. upstream: by the registry, on every pull; nodes that ask at the same time share its "
+        "answer. cluster: from an answer that any node got less than tag_ttl_s ago, otherwise by the registry. Both "
+        "use the last known digest during an outage. never: tags are not mirrored. Default: upstream.",
     ),
     "tag_rules": Key(
         _read_rules,
         {"type": "object", "additionalProperties": {"enum": _values(Tags)}},
-        "The same for patterns of `repository:tag`; the first one that matches counts.",
+        "Overrides `tags` for patterns of `repository:tag`. The first match applies.",
     ),
     "tag_ttl_s": Key(
         _read_ttl,
         {"type": "number", "minimum": TAG_TTL_S_MIN, "maximum": TAG_TTL_S_MAX},
-        "How old what the cluster knows may be with `cluster`, in seconds: a new push is seen everywhere after that. "
-        "Default: 300.",
+        "With `cluster`, how many seconds a resolved tag is cached. All nodes see a new push after that. Default: 300.",
+    ),
+    "deleted": Key(
+        _member_of(Deleted),
+        {"enum": _values(Deleted)},
+        "What happens when the registry answers 404 for a tag whose image nodes still hold. fail: the pull fails. "
+        "keep: the agent serves the last known image, unless the registry is protected. Default: fail.",
     ),
     "authorize": Key(
         _member_of(Authorize),
         {"enum": _values(Authorize)},
-        "open: what any node holds is given to every runtime by its digest. upstream: only to those whom the registry "
-        "lets in. Default: open.",
+        "open: every runtime can pull by digest what any node holds. upstream: only clients that the registry "
+        "authorizes can. Default: open.",
     ),
     "unreachable": Key(
         _member_of(Unreachable),
         {"enum": _values(Unreachable)},
-        "With authorize = upstream, when the registry does not answer. closed: those who were let in some minutes ago. "
-        "open: everybody. Default: closed.",
+        "With authorize = upstream, which clients are served during a registry outage. closed: those authorized in "
+        "the last five minutes. open: all. Default: closed.",
     ),
 }

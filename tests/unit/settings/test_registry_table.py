@@ -259,3 +259,37 @@ def test_the_host_of_docker_hub_is_told_to_be_no_name_of_images() -> None:
     (remark,) = other_names(["registry-1.docker.io", "quay.io", "docker.io"])
     assert "registry-1.docker.io" in remark
     assert "called docker.io" in remark
+
+
+@pytest.mark.parametrize(
+    ("tables", "said"),
+    [
+        ({"registry.corp/*": {}}, 'write [registries."registry.corp"]'),
+        ({"registry.corp/team": {}}, 'write [registries."registry.corp"]'),
+        ({"https://*.corp": {}}, 'write [registries."*.corp"]'),
+        *(({name: {}}, "the name of a registry") for name in ("*.corp.", "* .corp", "*.corp:https", "*.{a,b}.corp")),
+        ({"*.corp": {}, "*.private.corp": {}}, 'above [registries."*.corp"]'),
+        ({"*:5000": {}, "*.corp:5000": {}}, 'above [registries."*:5000"]'),
+        *(
+            ({"registry.corp": {"exclude": [pattern]}}, f'"{pattern}" matches no image')
+            for pattern in ("Team/*", "/team/*", "team/", "team/app:", "*@sha256:*", "other.corp:5000/app", "a, b")
+        ),
+        ({"*": {"include": ["https://registry.corp/*"]}}, "matches no image"),
+        ({"*": {"tag_rules": {"*": "cluster", "*:latest": "upstream"}}}, '"*:latest" before "*"'),
+    ],
+)
+def test_a_rule_that_can_never_match_is_refused_with_what_to_write(tables: dict[str, object], said: str) -> None:
+    with pytest.raises(TableError, match=re.escape(said)):
+        read_tables(tables)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {name: {} for name in ("*", "*.private.corp", "?.corp", "*.corp", "*.corp:5000", "*.corp:*", "[fd00:*")},
+        {"registry.corp:5000": {"exclude": ["registry.corp:5000/team/*", "*:V[0-9]*", "a__?/*-*"]}},
+        {"*": {"exclude": ["registry.corp:5000/team/*"], "tag_rules": {"*:latest": "upstream", "*": "cluster"}}},
+    ],
+)
+def test_rules_that_can_match_are_accepted(tables: dict[str, object]) -> None:
+    assert read_tables(tables).keys() >= tables.keys()
