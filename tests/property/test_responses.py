@@ -93,3 +93,15 @@ def test_headers_and_trailers_have_a_limit():
     for beginning in (b"HTTP/1.1 200 OK\r\nX: ", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: "):
         with pytest.raises(OSError, match="bytes of headers"):
             receive(beginning + b"x" * 2 * HEAD_BYTES_MAX, range(0, 2 * HEAD_BYTES_MAX, 65536))
+
+
+@given(CUTS)
+def test_lengths_that_go_accepts_are_accepted(cuts):
+    head, chunks = (
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n",
+        b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
+    )
+    assert receive(head + b"content-length:2 \r\n\r\nok", cuts) == (200, b"ok", True)
+    assert receive(head + chunks, cuts) == (200, b"abc", False)
+    with pytest.raises(OSError, match="Content-Length"):
+        receive(head + b"Content-Length: 3\r\n\r\nabc", cuts)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import socket
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trustme
+import uvloop
 from starlette.types import Receive, Scope, Send
 
 from mirror.content import throughput
@@ -242,3 +244,28 @@ def test_nothing_older_than_tls_1_3_is_spoken(tmp_path: Path, authority: trustme
 def test_the_three_files_go_together() -> None:
     with pytest.raises(SettingsError, match="go together"):
         load({"peer_certificate": "/tls.crt"}, {}, None)
+
+
+def test_a_slow_reader_gets_the_end_of_a_body_after_which_the_peer_exits(tmp_path: Path, authority: trustme.CA) -> None:
+    ours, theirs = (PeerTls(write(tmp_path / name, authority)) for name in "ab")
+    body = DATA[:700_000]
+
+    def serve(listener: socket.socket) -> None:
+        with theirs.server_context().wrap_socket(listener.accept()[0], server_side=True) as secured:
+            secured.recv(65536)
+            secured.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+    async def main() -> bytes:
+        with socket.create_server((HOST, 0)) as listener:
+            serving_thread = asyncio.create_task(asyncio.to_thread(serve, listener))
+            async with aclosing(PeerClient(ours)) as client:
+                answer = await client.ask(f"https://{HOST}:{listener.getsockname()[1]}", "GET", PATH, {})
+                data = b""
+                async with aclosing(answer), aclosing(answer.pieces()) as pieces:
+                    async for piece in pieces:
+                        data += piece
+                        await asyncio.sleep(0.05)
+            await serving_thread
+        return data
+
+    assert uvloop.run(main()) == body

@@ -9,6 +9,7 @@ import pytest
 
 from mirror.upstream import names
 from mirror.upstream.names import Names
+from tests.simulated_time import run
 
 
 class Servers:
@@ -101,3 +102,13 @@ async def test_names_that_were_asked_for_longest_ago_are_forgotten(monkeypatch: 
     for port in (1, 2, 3, 3, 2, 1):
         await known.look_up("registry.test", port, socket.AF_INET)
     assert servers.asked == 4
+
+
+def test_a_slow_name_server_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> str:
+        servers = Servers(monkeypatch)
+        servers.address = None
+        asyncio.get_running_loop().call_later(0.7, servers.answer.set)
+        return await ask(Names())
+
+    assert run(main()) == "192.0.2.2"

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mirror.errors import without_credentials
 from mirror.upstream.proxies import Proxies
+from mirror.upstream.urls import Url
 
 PROXY = "http://proxy.corp:3128"
 
@@ -57,3 +61,14 @@ def test_no_proxy_lists_names_addresses_and_networks(exceptions: str, direct: li
 @given(st.text(max_size=30), st.text(max_size=30))
 def test_any_environment_can_be_read(proxy: str, exceptions: str) -> None:
     Proxies.read({"HTTP_PROXY": proxy, "NO_PROXY": exceptions}).find("http://registry.corp:5000")
+
+
+@pytest.mark.parametrize("scheme", ["http://", "HTTP://", "Http://", ""])
+@pytest.mark.parametrize("password", ["Winter#", "a/b?c", "a@b", "a:b c", "[x]", "wïnter"])
+def test_a_proxy_password_needs_no_escaping_and_stays_out_of_messages(scheme: str, password: str) -> None:
+    proxies = Proxies.read({"HTTPS_PROXY": f"{scheme}alice:{password}@proxy.corp:3128"})
+    url = Url.parse(proxies.https)
+    assert str(url.origin) == "http://proxy.corp:3128"
+    assert b64decode(url.login.removeprefix("Basic ")).decode() == f"alice:{password}"
+    assert without_credentials(proxies.https) == "http://proxy.corp:3128"
+    assert "alice" not in repr(proxies)
