@@ -1,13 +1,25 @@
-"""Bytes that go on from another source, at the same offset, when the one that gives them breaks off."""
+"""The resume loop: the one place where a blob continues from another source, at the same offset.
+
+| the current source | the loop |
+|---|---|
+| names a `Content.successor` | continues there |
+| breaks off, or is a peer that is too slow | opens the rest elsewhere, `RESUMES_MAX` times at most |
+| is the registry, and is silent for `SILENCE_S` | keeps that connection until another source delivers bytes |
+| is a peer that waits for the registry, and times out | retries until a source delivers bytes |
+
+The last two rules make a pull as patient as one without a mirror. TCP carries an open connection over a short loss of
+the uplink, but a runtime that has to open a new one during that time fails its pull.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from mirror.content import streamed_body
 from mirror.content.pieces import moved
 from mirror.content.source import MemoryBody
 from mirror.content.throughput import Rating, ThroughputWatch, below_floor
@@ -19,96 +31,192 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from mirror.content.pieces import Piece
-    from mirror.content.source import Body, Content, Request, Source
+    from mirror.content.source import Content, Request, Source
 
 log = logging.getLogger("mirror.resuming")
 
 RESUMES_MAX: Final = 4
-"""How often one answer goes on from another source before the client is left to ask again."""
+"""How often one response continues after a source failed. After that the client has to ask again."""
 REOPEN_S_MAX: Final = 25.0
-"""How long it may take to find one. A runtime waits for long in the middle of a body; when it asks again, it is
-answered, or goes on to the registry itself."""
+"""How long one attempt to find another source may take."""
+SILENCE_S: Final = 5.0
+"""After this long without a byte, a source counts as silent. A lower value costs more requests, but no bytes."""
+CHECK_S: Final = 1.0
+"""How often progress is checked, and the pause between two attempts to replace a silent source."""
 
 
 def resuming(source: Source, request: Request, content: Content) -> Content:
-    """The same content, whose body goes on from `source`; as it is when all is here, or its positions are not known."""
+    """Make the body of `content` continue from `source`. A body in memory or of unknown length stays as it is."""
     if content.positions and not isinstance(content.body, MemoryBody):
         content.body = ResumingBody(source, request, content, content.positions)
+        content.successor, content.resumes = None, True
     return content
 
 
 class ResumingBody:
-    """The bytes of a content, and of those that took its place; who gave and relayed them is added to `content`."""
+    """The bytes of `content` and of the sources that replace it. Their origins and relays are added to `content`."""
 
     def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
         self._source = source
         self._request = request
         self._content = content
-        self._positions = positions
-        self._body = content.body
-        self._judge = content.judge
-        self._holder = content.holder
-        self._left: set[str] = set()
-        self._slow: set[str] = set()
+        self._current = replace(content)
+        self._position, self._stop = positions.start, positions.stop
+        self._resumes_left = RESUMES_MAX
+        self._piece: Piece | None = None  # the one that the consumer is taking
+        self._silence = (self._position, 0.0)  # where the bytes stand, and for how long
+        self._checking: asyncio.TimerHandle | None = None
+        self._replacing: asyncio.Task[None] | None = None
+        self._replacement: Content | None = None
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes, from one source or several. Bytes that are known to be wrong are not gone on with."""
-        position, stop = self._positions.start, self._positions.stop
-        for resumes_left in reversed(range(RESUMES_MAX + 1)):
-            # Only peers are left for being slow: behind a peer there is the registry.
-            watch = ThroughputWatch(position, self._judge or below_floor, self._body.aclose)
-            watches = self._holder and resumes_left
+        """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
+        while True:
+            current, rest = self._current, None
+            watch = ThroughputWatch(self._position, current.judge or below_floor, current.body.aclose)
+            watches = current.holder and self._resumes_left  # a slow registry has no alternative
+            if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
+                self._check_progress()
             try:
                 with watch:
-                    async with aclosing(self._body.pieces()) as pieces:
+                    async with aclosing(current.body.pieces()) as pieces:
                         async for piece in pieces:
+                            if self._replacing is not None:
+                                await self._stop_replacing()
                             if watches:
                                 watch.comes(piece)
+                            self._note_origins()
+                            self._piece = piece
                             yield piece
-                            position += moved(piece)
+                            self._piece = None
+                            self._position += moved(piece)
                             if watches:
                                 watch.taken(piece)
-                return
+                            if current.successor is not None and (rest := await self._successor()):
+                                break
             except (CorruptError, NoSourceLeftError):
                 raise
             except UnavailableError as error:
-                if position == stop:
-                    return
-                if not resumes_left:
-                    raise NoSourceLeftError(str(error)) from error
-                log.warning("%s broke off at byte %d: %s", self._request.digest, position, error)
-                if watch.left:
-                    self._request.trace.note(What.STALLED, self._content.origin, self._holder)
-                    if watch.rating is Rating.SLOW:
-                        self._slow.add(self._holder)
-                if not isinstance(error, LeftBehindError):
-                    self._left.add(self._holder)
-                await self._body.aclose()
-                self._body = await self._reopen(position, stop)
-
-    async def _reopen(self, position: int, stop: int) -> Body:
-        try:
-            to_end = stop == self._content.descriptor.size
-            part = ByteRange(position, None if to_end else stop - 1)
-            rest = replace(self._request.in_part(part), size=self._content.descriptor.size)
-            rest = rest.without(self._left, self._slow)
-            async with asyncio.timeout(REOPEN_S_MAX):
-                content = await self._source.open(rest)
-        except SourceError as error:
-            raise NoSourceLeftError(f"no source goes on: {error}") from error
-        except TimeoutError as error:
-            raise NoSourceLeftError(f"no source goes on within {REOPEN_S_MAX:g} s") from error
-        if content.positions != range(position, stop):
-            await content.body.aclose()
-            raise UnavailableError(f"a source gave {content.positions} instead of bytes from {position} on")
-        self._content.givers += content.givers
-        self._content.relays += content.relays
-        self._content.lineage = content.lineage
-        self._judge = content.judge
-        self._holder = content.holder
-        self._request.trace.note(What.RESUMED, content.origin, content.holder)
-        return content.body
+                if self._position < self._stop:
+                    rest = await self._recover(error, watch)
+            finally:
+                self._stop_checking()
+            if rest is None:
+                return
+            self._current, self._silence = rest, (self._position, 0.0)
+            self._content.lineage = rest.lineage
+            self._note_origins()
+            await current.body.aclose()
 
     async def aclose(self) -> None:
-        """Release the source in use."""
-        await self._body.aclose()
+        """Release the sources."""
+        self._stop_checking()
+        try:
+            await self._stop_replacing()
+        finally:
+            await self._current.body.aclose()
+
+    async def _successor(self) -> Content | None:
+        successor = self._current.successor
+        return await successor(self._position) if successor and self._position < self._stop else None
+
+    async def _recover(self, error: UnavailableError, watch: ThroughputWatch) -> Content:
+        """Find the source that continues after the current one has ended early."""
+        self._stop_checking()
+        rest, self._replacement = self._replacement, None
+        await self._stop_replacing()
+        if rest is not None and rest.positions == range(self._position, self._stop):
+            return rest
+        if rest is not None:
+            await rest.body.aclose()
+        if not isinstance(error, LeftBehindError):
+            try:
+                if rest := await self._successor():  # the source was ended on purpose
+                    return rest
+            except LeftBehindError as reason:
+                error = reason
+        if not self._resumes_left:
+            raise NoSourceLeftError(str(error)) from error
+        self._resumes_left -= 1
+        log.warning("%s broke off at byte %d: %s", self._request.digest, self._position, error)
+        current = self._current
+        if watch.left:
+            self._request.trace.note(What.STALLED, current.origin, current.holder)
+        if not isinstance(error, LeftBehindError):
+            is_slow = watch.left and watch.rating is Rating.SLOW
+            self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
+        await current.body.aclose()
+        # The watch leaves a peer that is dead or holds bytes back. A silent one that it kept waits for the registry.
+        was_waiting = current.origin == "peer" and self._is_silent() and not watch.left
+        return await (self._reopen_patiently() if was_waiting else self._reopen())
+
+    async def _reopen(self) -> Content:
+        size, positions = self._content.descriptor.size, range(self._position, self._stop)
+        part = ByteRange(self._position, None if self._stop == size else self._stop - 1)
+        try:
+            async with asyncio.timeout(REOPEN_S_MAX):
+                content = await self._source.open(replace(self._request, range=part, size=size))
+        except SourceError as error:
+            raise NoSourceLeftError(f"no other source can continue: {error}") from error
+        except TimeoutError as error:
+            raise NoSourceLeftError(f"no other source answered within {REOPEN_S_MAX:g} s") from error
+        if content.positions != positions:
+            await content.body.aclose()
+            raise UnavailableError(f"a source sent {content.positions} instead of the bytes from {positions.start} on")
+        self._request.trace.note(What.RESUMED, content.origin, content.holder)
+        return content
+
+    async def _reopen_patiently(self) -> Content:
+        """Retry while no source can be reached. A refusal ends that: the runtime can log in again, the agent cannot."""
+        clock = asyncio.get_running_loop().time
+        until = clock() + streamed_body.SILENCE_S
+        while True:
+            try:
+                return await self._reopen()
+            except NoSourceLeftError as error:
+                if clock() >= until or not isinstance(error.__cause__, UnavailableError | TimeoutError):
+                    raise
+            await asyncio.sleep(CHECK_S)
+
+    def _check_progress(self) -> None:
+        piece, (before, seconds) = self._piece, self._silence
+        position = self._position + (0 if piece is None else moved(piece))
+        stands = self._checking is not None and position == before and not isinstance(piece, bytes)
+        self._silence = (position, seconds + CHECK_S if stands else 0.0)
+        self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
+        if self._is_silent() and piece is None and self._current.origin == "upstream" and self._replacing is None:
+            self._replacing = asyncio.create_task(self._replace())
+
+    def _is_silent(self) -> bool:
+        position, seconds = self._silence
+        return position == self._position and seconds >= SILENCE_S
+
+    def _stop_checking(self) -> None:
+        if self._checking is not None:
+            self._checking.cancel()
+            self._checking = None
+
+    async def _replace(self) -> None:
+        """Look for another source beside a silent registry, then close the silent connection, which wakes the loop."""
+        log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
+        self._current.unshared()  # another node may reach the registry, and lead
+        with suppress(UnavailableError):
+            self._replacement = await self._reopen_patiently()
+        await self._current.body.aclose()
+
+    async def _stop_replacing(self) -> None:
+        """Stop looking for a replacement, and drop one that was found."""
+        replacing, self._replacing = self._replacing, None
+        if replacing is not None:
+            replacing.cancel()
+            await asyncio.wait([replacing])
+        unused, self._replacement = self._replacement, None
+        if unused is not None:
+            await unused.body.aclose()
+
+    def _note_origins(self) -> None:
+        """Wrong bytes may come from any source of the blob, and a source that resumes gains origins as it goes."""
+        content, current = self._content, self._current
+        if current.givers is not content.givers:
+            content.givers += [name for name in current.givers if name not in content.givers]
+            content.relays += [name for name in current.relays if name not in content.relays]

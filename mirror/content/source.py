@@ -20,7 +20,7 @@ from mirror.errors import NotFoundError, UnavailableError
 from mirror.oci import Digest
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 
     from mirror.content.gaps import Gaps
     from mirror.content.pieces import Piece
@@ -129,6 +129,8 @@ class Content:
     `judge` decides when the source is too slow, where more is known than the floor rate. `unshared` is to be called
     when others cannot follow what was opened for them as well. `only_reader`: the source has the whole object and
     gives it to nobody else at the moment, so nobody is expected to follow. `stream` is what the body begins with.
+    `successor` and `resumes` belong to the resume loop (`mirror.content.resuming`): given the position that the body
+    has reached, the successor returns a better source for the rest, or None; `resumes` says that the loop runs already.
     """
 
     descriptor: Descriptor
@@ -145,6 +147,8 @@ class Content:
     unshared: Callable[[], None] = lambda: None
     only_reader: bool = False
     stream: Stream | None = None
+    successor: Callable[[int], Awaitable[Content | None]] | None = None
+    resumes: bool = False
 
     def __post_init__(self) -> None:
         self.source = self.source or self.origin

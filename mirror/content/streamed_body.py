@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.content.http_response import Head, read_head, reason
 from mirror.content.socket_to_file import gathering, worth_waking
 from mirror.content.source import Content
+from mirror.content.verification import IN_MEMORY_BYTES_MAX
 from mirror.errors import UnavailableError
+from mirror.oci import Kind
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -15,9 +18,9 @@ if TYPE_CHECKING:
     from mirror.content.pieces import Piece
     from mirror.content.source import Request
 
-SILENCE_S: Final = 5.0
-"""How long a server may pause within a body before the rest of it is asked for anew. It can be shorter than the wait
-for an answer, since nothing is lost: what came stays."""
+SILENCE_S: Final = 330.0
+"""How long a server may pause within a body. This is longer than the five minutes that containerd waits by default
+(`image_pull_progress_timeout`). `mirror.content.resuming` looks for another source much sooner."""
 
 GATHER_BYTES: Final = 512 * 1024
 """A body is read when so much has come, fewer at both ends, or anything after `mirror.content.socket_to_file.GATHER_S`.
@@ -49,10 +52,10 @@ class Incoming(Head, Protocol):
 class StreamedBody:
     """The body of an HTTP response from `skip` on, `length` bytes (None: to its end); the first chunk is at hand.
 
-    The server may pause for `silence_s`.
+    The server may pause for `silence_s`; None means as long as the HTTP client waits for a response.
     """
 
-    def __init__(self, response: Incoming, skip: int, length: int | None, silence_s: float = SILENCE_S) -> None:
+    def __init__(self, response: Incoming, skip: int, length: int | None, silence_s: float | None = SILENCE_S) -> None:
         self._response = response
         self._silence_s = silence_s
         self._skip = skip
@@ -118,7 +121,10 @@ async def open_streamed(request: Request, response: Incoming, origin: str, silen
     """
     try:
         descriptor, positions, skip = read_head(request, response)
-        body = StreamedBody(response, skip, None if positions is None else len(positions), silence_s)
+        # The runtime gets no status line before a small object is complete, so it would not wait any longer.
+        is_small = request.kind is Kind.MANIFEST or (descriptor.size or inf) <= IN_MEMORY_BYTES_MAX
+        length = None if positions is None else len(positions)
+        body = StreamedBody(response, skip, length, None if is_small else silence_s)
         await body.start()
     except BaseException:
         response.close()

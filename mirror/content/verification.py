@@ -126,19 +126,23 @@ class _BegunBody:
     def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes, None], body: Body) -> None:
         self._begun = begun
         self._rest = rest
+        self._is_read = False
         self._body = body
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """The bytes in order."""
         begun, self._begun = bytes(self._begun), bytearray()
-        yield begun
-        async for chunk in self._rest:
-            yield chunk
+        self._is_read = True
+        async with aclosing(self._rest) as rest:
+            yield begun
+            async for chunk in rest:
+                yield chunk
 
     async def aclose(self) -> None:
         """Release the source."""
-        await self._rest.aclose()
         await self._body.aclose()
+        if not self._is_read:  # otherwise `pieces` closes it, and may be waiting for it right now
+            await self._rest.aclose()
 
 
 class _HashedBody:

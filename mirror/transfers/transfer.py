@@ -67,8 +67,6 @@ FIRST_BYTES_S: Final = 10.0
 VERIFIED_S: Final = 5.0
 """How long a reader waits for a small blob to be found right. What comes more slowly than that would reach it too late,
 and the runtime begin anew at the registry."""
-VERIFIED_STEPS: Final = 2
-"""If nothing came in the last of so many parts of that time, it stands still."""
 END_S: Final = 1.0
 """How long a source whose last byte came may take to end."""
 WINDOW_PIECE_BYTES: Final = 1024 * 1024
@@ -164,7 +162,9 @@ class Transfer:
         body = TransferBody(self, positions, gathers=verified and self._window is None)
         try:
             if verified and hashed_on_its_way(request, self.size):
-                await self._reach_end_in_time()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(VERIFIED_S):
+                        await self.reach(self.size - 1)
             await self._reach_start_in_time(positions.start)
         except BaseException as error:
             await body.aclose()
@@ -203,21 +203,6 @@ class Transfer:
         except TimeoutError:
             if self.gaps is None or self.gaps.in_order:
                 raise
-
-    async def _reach_end_in_time(self) -> None:
-        """Wait until all is here and found right, or for `VERIFIED_S`.
-
-        Raises `TimeoutError` when it has begun and comes no further: it would break off in the middle of an answer.
-        """
-        before = 0
-        for _ in range(VERIFIED_STEPS):
-            before = self._fetched
-            with suppress(TimeoutError):
-                async with asyncio.timeout(VERIFIED_S / VERIFIED_STEPS):
-                    await self.reach(self.size - 1)
-                    return
-        if 0 < self._fetched == before:
-            raise TimeoutError
 
     def has_passed(self, request: Request) -> bool:
         """Whether the first of the bytes that `request` wants were here, and there was no room to keep them."""

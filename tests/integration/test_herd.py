@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from mirror.cluster.roster import Place, Roster
+from mirror.content import resuming
 from tests.integration.agents import Agent, start_agents
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lab.process import run
@@ -150,3 +151,23 @@ async def test_when_the_coordinator_is_killed_no_pull_fails_or_waits(herd: Herd)
         await herd.leader()
         await next(agent for agent in herd.agents if agent.node.name == coordinator).process.kill()
     assert herd.copies(image, "skvaller") <= 1.5
+
+
+@pytest.mark.timeout(180)
+async def test_pulls_survive_a_short_loss_of_the_uplink_in_the_middle_of_a_layer(lab: Lab) -> None:
+    """A pull without a mirror survives it too: TCP keeps its connection."""
+    registry = await lab.add_registry()
+    nodes = await lab.add_nodes(2)
+    herd = Herd(registry, nodes, await start_agents(nodes, registry))
+    image = await registry.publish("lib/app:v1", [30 * MEGABYTE])
+    await herd.slow_down()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(herd.pull(image))
+        await herd.leader()
+        for node in nodes:
+            await node.run("ip", "route", "add", "unreachable", lab.gateway)
+        await asyncio.sleep(resuming.SILENCE_S + 2 * resuming.CHECK_S)
+        for node in nodes:
+            await node.run("ip", "route", "del", "unreachable", lab.gateway)
+    assert any("the registry is silent" in agent.process.log() for agent in herd.agents)
+    assert herd.copies(image, "containerd") == 0

@@ -12,7 +12,7 @@ from mirror.herd.leases import AHEAD_BYTES, ATTACHED_S, RENEW_S, Leases
 from mirror.herd.messages import Claim, End, Follow, Noted, Release, Renewal, Scope
 from mirror.herd.second_leader import TRIES_MAX, give_way
 from mirror.oci import ByteRange
-from tests.unit.transfers.test_transfer import BLOB, CHUNK_BYTES, DATA, Tap
+from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeRegistry
 
 IT = Scope.CLUSTER, "it"
 
@@ -27,7 +27,7 @@ class Lease:
 
 
 async def lead_beside(rival):
-    registry, lease = Tap(), Lease()
+    registry, lease = FakeRegistry(), Lease()
     content = await registry.open(BLOB)
     give_way(content, lease, lambda _, position: rival.open(BLOB.in_part(ByteRange.starting_at(position))))
     assert await read_all(content.body, len(DATA)) == DATA
@@ -35,13 +35,13 @@ async def lead_beside(rival):
 
 
 async def test_the_rest_comes_from_the_other_leader():
-    assert await lead_beside(Tap(origin="peer")) == (CHUNK_BYTES, End.LOST, ["upstream", "peer"])
+    assert await lead_beside(FakeRegistry(origin="peer")) == (CHUNK_BYTES, End.LOST, ["upstream", "peer"])
 
 
 @pytest.mark.parametrize("wrong", [{"failures": [NotFoundError("gone past it")] * 9}, {"data": DATA[:-1]}])
 async def test_one_that_does_not_give_the_rest_is_tried_a_few_times_and_nothing_is_lost(wrong, monkeypatch):
     monkeypatch.setattr("mirror.herd.second_leader.PAUSE_S", 0)
-    rival = Tap(**wrong)
+    rival = FakeRegistry(**wrong)
     assert await lead_beside(rival) == (len(DATA), None, ["upstream"])
     assert len(rival.opened) == TRIES_MAX
 

@@ -17,8 +17,9 @@ from mirror.oci import OCTET_STREAM, Descriptor
 from mirror.registry.endpoints import create_registry
 from mirror.server import sendfile
 from mirror.transfers.single_flight import InFlight
+from tests.fakes import DATA, DIGEST
 from tests.serving import HOST, serving
-from tests.unit.transfers.test_transfer import DATA, DIGEST, place
+from tests.unit.transfers.test_transfer import place
 
 DRIP_BYTES, DRIPS = 4000, 60
 SLOW_BYTES = DRIP_BYTES * DRIPS

@@ -6,35 +6,11 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from mirror.content.source import ObservedBody, read_all, read_chunks
+from mirror.content.source import read_all, read_chunks
 from mirror.errors import LeftBehindError, RefusedError, UnavailableError
 from mirror.transfers import straight
-from tests.unit.transfers.test_transfer import BLOB, CHUNK_BYTES, DATA, Tap, place
-
-
-class Connection(ObservedBody):
-    left = False
-
-    @property
-    def came(self):
-        return self.taken
-
-    def leave(self):
-        self.left = True
-
-    def took(self, size):
-        if self.left:
-            raise UnavailableError("it was left")
-
-
-class Holder(Tap):
-    name = "holder"
-
-    async def open(self, request):
-        content = await super().open(request)
-        content.holder, content.givers, content.only_reader = self.name, [self.name], True
-        content.body = content.stream = Connection(content.body)
-        return content
+from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakePeer
+from tests.unit.transfers.test_transfer import place
 
 
 @asynccontextmanager
@@ -50,7 +26,7 @@ async def reading(here, holder, size):
 
 @pytest.mark.parametrize("size", [0, CHUNK_BYTES, len(DATA) // 4])
 async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_connection(tmp_path, size):
-    holder = Holder()
+    holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here:
         async with reading(here, holder, size) as first:
             for _ in range(2):
@@ -61,7 +37,7 @@ async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_
 
 
 async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
-    holder = Holder()
+    holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, len(DATA) // 2):
         assert await here.transfers.follow(BLOB) is None
     assert len(holder.opened) == 1
@@ -69,27 +45,27 @@ async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
 
 async def test_a_reader_that_began_long_ago_does_not_begin_again(tmp_path, monkeypatch):
     monkeypatch.setattr(straight, "RESTART_S_MAX", -1)
-    async with place(tmp_path) as here, reading(here, Holder(), CHUNK_BYTES):
+    async with place(tmp_path) as here, reading(here, FakePeer(only_reader=True), CHUNK_BYTES):
         assert await here.transfers.follow(BLOB) is None
 
 
 @pytest.mark.parametrize("failure", [UnavailableError("gone"), RefusedError(401, {}, b"")])
 async def test_a_source_that_fails_the_second_time_disturbs_nobody(tmp_path, failure):
-    holder = Holder()
+    holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES):
         holder.failures.append(failure)
         assert await here.transfers.follow(BLOB) is None
 
 
 async def test_without_room_in_the_spool_the_reader_goes_on_and_tries_once(tmp_path):
-    holder = Holder()
+    holder = FakePeer(only_reader=True)
     async with place(tmp_path, 0) as here, reading(here, holder, CHUNK_BYTES):
         assert [await here.transfers.follow(BLOB) for _ in range(2)] == [None, None]
     assert len(holder.opened) == holder.closed == 2
 
 
 async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
-    holder = Holder()
+    holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES) as first:
         holder.name = "another"
         await (await here.transfers.follow(BLOB)).body.aclose()
@@ -98,7 +74,7 @@ async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
 
 async def test_a_reader_that_paused_until_the_transfer_ended_may_ask_the_holder_again(tmp_path):
     async with place(tmp_path) as here:
-        first = await here.open(Holder())
+        first = await here.open(FakePeer(only_reader=True))
         await (await here.transfers.follow(BLOB)).body.aclose()
         here.transfers.end_unread(BLOB.repository.registry, [BLOB.digest])
         with pytest.raises(LeftBehindError):

@@ -12,14 +12,14 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
 import aiohttp
 import pytest
 
-from mirror.content.pieces import FilePiece, Piece, moved, read_piece
+from mirror.content.pieces import FilePiece, moved, read_piece
 from mirror.content.resuming import resuming
 from mirror.content.source import Content, FirstOf, Request, read_all
 from mirror.errors import (
@@ -33,85 +33,19 @@ from mirror.errors import (
     UnavailableError,
 )
 from mirror.observability.metrics import Metrics
-from mirror.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.oci import ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.registry.endpoints import create_registry
 from mirror.stores import Ingest, StoreEvent
 from mirror.transfers import spool, spool_window, transfer
 from mirror.transfers.single_flight import InFlight, Shared, Transfers
 from mirror.transfers.spool import PUNCH_BYTES, Spool
+from tests.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry
 from tests.serving import serving
 from tests.simulated_time import run
 
-DATA = random.Random(9).randbytes(12_000_000)
-DIGEST = Digest.of(DATA)
-BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, DIGEST)
 SMALL = DATA[:1_000_000]
 SMALL_BLOB = BLOB.by_digest(Digest.of(SMALL))
-CHUNK_BYTES = 100_000
 SOON_S = 5.0
-
-
-@dataclass
-class Tap:
-    """A source that gives as much as the test lets it, and can fail."""
-
-    data: bytes = DATA
-    open_until: int = len(DATA)
-    given: int = 0
-    fails_at: int | None = None
-    failures: list[SourceError] = field(default_factory=list)
-    opened: list[Request] = field(default_factory=list)
-    closed: int = 0
-    unshared: int = 0
-    origin: str = "upstream"
-    relays: list[str] = field(default_factory=list)
-    only_reader: bool = False
-
-    async def resolve(self, request: Request) -> Descriptor:
-        raise AssertionError("a transfer only opens its source")
-
-    async def open(self, request: Request) -> Content:
-        self.opened.append(request)
-        await asyncio.sleep(0.01)
-        if self.failures:
-            raise self.failures.pop(0)
-        positions = request.range.resolve(len(self.data)) if request.range else range(len(self.data))
-        descriptor = Descriptor(OCTET_STREAM, request.digest, len(self.data))
-        flow, relays = Flow(self, positions), [*self.relays]
-        return Content(
-            descriptor,
-            positions,
-            flow,
-            self.origin,
-            relays=relays,
-            unshared=self.count_unshared,
-            only_reader=self.only_reader,
-        )
-
-    def count_unshared(self) -> None:
-        self.unshared += 1
-
-
-@dataclass
-class Flow:
-    tap: Tap
-    positions: range
-
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        position = self.positions.start
-        while position < self.positions.stop:
-            if self.tap.fails_at is not None and position >= self.tap.fails_at:
-                raise UnavailableError("the tap burst")
-            while position >= self.tap.open_until:
-                await asyncio.sleep(0.005)
-            chunk = self.tap.data[position : min(position + CHUNK_BYTES, self.positions.stop, self.tap.open_until)]
-            await asyncio.sleep(0)
-            position += len(chunk)
-            self.tap.given = max(self.tap.given, position)
-            yield chunk
-
-    async def aclose(self) -> None:
-        self.tap.closed += 1
 
 
 class Nothing:
@@ -147,11 +81,11 @@ class Place:
     transfers: Transfers
     corrupt: list[tuple[Digest, list[str], list[str]]]
 
-    async def open(self, tap: Tap, request: Request = BLOB, *, verify: bool = False) -> Content:
-        return await self.transfers.open(request, tap, tap, verify=verify)
+    async def open(self, source: FakeRegistry, request: Request = BLOB, *, verify: bool = False) -> Content:
+        return await self.transfers.open(request, source, source, verify=verify)
 
-    async def read(self, tap: Tap, request: Request = BLOB, *, verify: bool = False) -> bytes:
-        return await read_all((await self.open(tap, request, verify=verify)).body, len(tap.data))
+    async def read(self, source: FakeRegistry, request: Request = BLOB, *, verify: bool = False) -> bytes:
+        return await read_all((await self.open(source, request, verify=verify)).body, len(source.data))
 
     async def over(self) -> None:
         """Wait until no transfer is left."""
@@ -188,40 +122,40 @@ def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-async def until(tap: Tap, given: int) -> None:
+async def until(source: FakeRegistry, given: int) -> None:
     async with asyncio.timeout(SOON_S):
-        while tap.given < given:
+        while source.given < given:
             await asyncio.sleep(0.005)
 
 
 async def test_an_object_is_fetched_once_for_all_who_want_it(tmp_path: Path) -> None:
-    tap = Tap(SMALL, len(SMALL))
+    source = FakeRegistry(SMALL, len(SMALL))
     async with place(tmp_path) as here:
-        bodies = await asyncio.gather(*(here.read(tap, SMALL_BLOB) for _ in range(200)))
+        bodies = await asyncio.gather(*(here.read(source, SMALL_BLOB) for _ in range(200)))
         assert bodies == [SMALL] * 200
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_a_small_blob_comes_to_a_peer_as_it_grows_and_to_the_client_when_all_of_it_is_right(
     tmp_path: Path,
 ) -> None:
-    tap = Tap(SMALL, open_until=500_000)
+    source = FakeRegistry(SMALL, open_until=500_000)
     async with place(tmp_path) as here:
-        client = asyncio.create_task(here.open(tap, SMALL_BLOB))
-        await until(tap, 500_000)
+        client = asyncio.create_task(here.open(source, SMALL_BLOB))
+        await until(source, 500_000)
         content = await InFlight(here.transfers).open(SMALL_BLOB)
         async with aclosing(content.body.pieces()) as pieces:
             piece = await anext(pieces)
             assert isinstance(piece, FilePiece)
         assert not client.done()
-        tap.open_until = len(SMALL)
+        source.open_until = len(SMALL)
         assert await read_all((await client).body, len(SMALL)) == SMALL
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_a_small_blob_that_comes_wrong_is_opened_again_and_no_client_gets_a_byte_of_it(tmp_path: Path) -> None:
-    wrong = Tap(bytes(1) + SMALL[1:], open_until=500_000)
-    right = Tap(SMALL, len(SMALL))
+    wrong = FakeRegistry(bytes(1) + SMALL[1:], open_until=500_000)
+    right = FakeRegistry(SMALL, len(SMALL))
     async with place(tmp_path) as here:
         client = asyncio.create_task(here.transfers.open(SMALL_BLOB, wrong, right, verify=False))
         await until(wrong, 500_000)
@@ -235,22 +169,22 @@ async def test_a_small_blob_that_comes_wrong_is_opened_again_and_no_client_gets_
 
 
 async def test_a_reader_begins_where_it_wants_while_the_object_grows(tmp_path: Path) -> None:
-    tap = Tap(open_until=5_000_000)
+    source = FakeRegistry(open_until=5_000_000)
     async with place(tmp_path) as here:
-        first = asyncio.create_task(here.read(tap))
-        await until(tap, 5_000_000)
-        late = asyncio.create_task(here.read(tap, BLOB.in_part(ByteRange.starting_at(4_000_000))))
-        early = asyncio.create_task(here.read(tap, BLOB.in_part(ByteRange.starting_at(6_000_000))))
-        part = asyncio.create_task(here.read(tap, BLOB.in_part(ByteRange(100, 199))))
+        first = asyncio.create_task(here.read(source))
+        await until(source, 5_000_000)
+        late = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange.starting_at(4_000_000))))
+        early = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange.starting_at(6_000_000))))
+        part = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange(100, 199))))
         await asyncio.sleep(0.05)
         assert part.done()
         assert not early.done()
-        tap.open_until = len(DATA)
+        source.open_until = len(DATA)
         assert await first == DATA
         assert await late == DATA[4_000_000:]
         assert await early == DATA[6_000_000:]
         assert await part == DATA[100:200]
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 @pytest.mark.parametrize("slow", [False, True])
@@ -258,9 +192,9 @@ async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
 ) -> None:
     monkeypatch.setattr(transfer, "CLIENT_S", 0.1 if slow else 60.0)
-    tap = Tap(open_until=100_000)
+    source = FakeRegistry(open_until=100_000)
     async with place(tmp_path) as here, AsyncExitStack() as stack:
-        contents = [await here.open(tap), await InFlight(here.transfers).open(BLOB)]
+        contents = [await here.open(source), await InFlight(here.transfers).open(BLOB)]
         client, peer = [await stack.enter_async_context(aclosing(content.body.pieces())) for content in contents]
         for reader in (client, peer):
             piece = await anext(reader)
@@ -268,42 +202,42 @@ async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
             piece.sent = piece.length
             assert piece.length == 100_000, "the first bytes come at once"
         more = asyncio.ensure_future(anext(client))
-        tap.open_until = 200_000
+        source.open_until = 200_000
         assert isinstance(await anext(peer), FilePiece)
         if not slow:
             await asyncio.sleep(0.05)
             assert not more.done()
-            tap.open_until = len(DATA)
+            source.open_until = len(DATA)
         piece = await more
         assert isinstance(piece, FilePiece)
         assert piece.length == 100_000 if slow else piece.length >= transfer.CLIENT_BYTES
-        tap.open_until = len(DATA)
+        source.open_until = len(DATA)
 
 
 async def test_a_part_that_nobody_fetches_does_not_fetch_the_whole(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
         part = ByteRange.starting_at(11_999_000)
-        assert await here.read(tap, BLOB.in_part(part)) == DATA[11_999_000:]
-        assert tap.opened == [BLOB.in_part(part)]
+        assert await here.read(source, BLOB.in_part(part)) == DATA[11_999_000:]
+        assert source.opened == [BLOB.in_part(part)]
 
 
 async def test_from_the_first_byte_on_is_the_whole(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
         bodies = await asyncio.gather(
-            here.read(tap, BLOB.in_part(ByteRange.starting_at(0))),
-            *(here.read(tap, BLOB.in_part(ByteRange.starting_at(start))) for start in (4_000_000, 8_000_000)),
+            here.read(source, BLOB.in_part(ByteRange.starting_at(0))),
+            *(here.read(source, BLOB.in_part(ByteRange.starting_at(start))) for start in (4_000_000, 8_000_000)),
         )
         assert bodies == [DATA, DATA[4_000_000:], DATA[8_000_000:]]
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_a_range_beyond_the_end_of_an_object_in_flight_is_empty(tmp_path: Path) -> None:
     async with place(tmp_path) as here:
-        tap = Tap()
-        content = await here.open(tap)
-        assert (await here.open(tap, BLOB.in_part(ByteRange.starting_at(len(DATA))))).positions == range(0)
+        source = FakeRegistry()
+        content = await here.open(source)
+        assert (await here.open(source, BLOB.in_part(ByteRange.starting_at(len(DATA))))).positions == range(0)
         await content.body.aclose()
 
 
@@ -311,50 +245,50 @@ async def test_a_range_beyond_the_end_of_an_object_in_flight_is_empty(tmp_path: 
 async def test_a_no_belongs_to_the_request_that_got_it_and_the_next_asks_for_itself(
     tmp_path: Path, failure: SourceError
 ) -> None:
-    tap = Tap(failures=[failure])
+    source = FakeRegistry(failures=[failure])
     async with place(tmp_path) as here:
-        bodies = await asyncio.gather(*(here.read(tap) for _ in range(5)), return_exceptions=True)
+        bodies = await asyncio.gather(*(here.read(source) for _ in range(5)), return_exceptions=True)
     assert bodies[0] is failure
     assert bodies[1:] == [DATA] * 4
-    assert len(tap.opened) == 2
+    assert len(source.opened) == 2
 
 
 async def test_each_request_asks_with_its_own_credentials(tmp_path: Path) -> None:
-    tap = Tap(failures=[RefusedError(401), RefusedError(403)])
+    source = FakeRegistry(failures=[RefusedError(401), RefusedError(403)])
     requests = [
         Request(BLOB.repository, Kind.BLOB, DIGEST, authorization=who) for who in (None, "Basic bob", "Basic alice")
     ]
     async with place(tmp_path) as here:
-        await asyncio.gather(*(here.read(tap, request) for request in requests), return_exceptions=True)
-    assert [request.authorization for request in tap.opened] == [None, "Basic bob", "Basic alice"]
+        await asyncio.gather(*(here.read(source, request) for request in requests), return_exceptions=True)
+    assert [request.authorization for request in source.opened] == [None, "Basic bob", "Basic alice"]
 
 
 async def test_a_registry_that_does_not_answer_is_asked_once_for_all_who_wait(tmp_path: Path) -> None:
-    tap = Tap(failures=[UnavailableError("down")] * 5)
+    source = FakeRegistry(failures=[UnavailableError("down")] * 5)
     async with place(tmp_path) as here:
-        outcomes = await asyncio.gather(*(here.read(tap) for _ in range(5)), return_exceptions=True)
+        outcomes = await asyncio.gather(*(here.read(source) for _ in range(5)), return_exceptions=True)
         assert all(isinstance(outcome, UnavailableError) for outcome in outcomes)
-        assert len(tap.opened) == 1
-        tap.failures.clear()
-        assert await here.read(tap) == DATA
+        assert len(source.opened) == 1
+        source.failures.clear()
+        assert await here.read(source) == DATA
 
 
 async def test_one_who_hangs_up_while_the_source_is_opened_leaves_the_others_a_chance(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
-        first, second = (asyncio.create_task(here.read(tap)) for _ in range(2))
+        first, second = (asyncio.create_task(here.read(source)) for _ in range(2))
         await asyncio.sleep(0.005)
         first.cancel()
         assert await second == DATA
 
 
 async def test_readers_that_leave_do_not_stop_it_while_another_reads(tmp_path: Path) -> None:
-    tap = Tap(open_until=1_000_000)
+    source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
-        contents = [await here.open(tap) for _ in range(5)]
+        contents = [await here.open(source) for _ in range(5)]
         for content in contents[1:]:
             await content.body.aclose()
-        tap.open_until = len(DATA)
+        source.open_until = len(DATA)
         assert await read_all(contents[0].body, len(DATA)) == DATA
 
 
@@ -363,30 +297,30 @@ async def test_it_lingers_for_a_client_that_comes_back_and_then_goes(
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.2)
     before = descriptors()
-    tap = Tap(open_until=1_000_000)
+    source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
-        await (await here.open(tap)).body.aclose()
-        content = await here.open(tap, BLOB.in_part(ByteRange.starting_at(500_000)))
+        await (await here.open(source)).body.aclose()
+        content = await here.open(source, BLOB.in_part(ByteRange.starting_at(500_000)))
         await asyncio.sleep(0.4)
         assert here.transfers._running, "somebody reads it"
         await content.body.aclose()
         await here.over()
-        assert len(tap.opened) == tap.closed == 1
-        tap.open_until = len(DATA)
-        assert await here.read(tap) == DATA
-        assert len(tap.opened) == 2
+        assert len(source.opened) == source.closed == 1
+        source.open_until = len(DATA)
+        assert await here.read(source) == DATA
+        assert len(source.opened) == 2
         await here.over()
     assert descriptors() == before
 
 
 async def test_what_is_not_to_be_fetched_further_ends_at_once_unless_somebody_reads_it(tmp_path: Path) -> None:
-    tap = Tap(open_until=1_000_000)
+    source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
-        content = await here.open(tap)
+        content = await here.open(source)
         here.transfers.end_unread("registry.test", {DIGEST})
-        tap.open_until = 2_000_000
+        source.open_until = 2_000_000
         await asyncio.sleep(0.1)
-        assert tap.given == 2_000_000, "somebody reads it"
+        assert source.given == 2_000_000, "somebody reads it"
         await content.body.aclose()
         here.transfers.end_unread("registry.test", {Digest.of(b"another")})
         assert here.transfers._running
@@ -400,19 +334,19 @@ async def test_it_runs_only_so_far_ahead_of_its_foremost_reader(
 ) -> None:
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", 2_000_000)
     monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
-        content = await here.open(tap)
+        content = await here.open(source)
         await asyncio.sleep(0.2)
-        assert tap.given <= 2_000_000 + 2 * CHUNK_BYTES
+        assert source.given <= 2_000_000 + 2 * CHUNK_BYTES
         assert await read_all(content.body, len(DATA)) == DATA
 
 
 async def test_when_the_source_is_lost_it_goes_on_where_the_file_ends(tmp_path: Path) -> None:
-    tap, other = Tap(fails_at=5_000_000), Tap(origin="peer", relays=["rae"])
+    source, other = FakeRegistry(fails_at=5_000_000), FakeRegistry(origin="peer", relays=["rae"])
     async with place(tmp_path) as here:
-        content = await here.transfers.open(BLOB, FirstOf([tap, other]), tap, verify=True)
-        tap.failures.append(UnavailableError("gone"))
+        content = await here.transfers.open(BLOB, FirstOf([source, other]), source, verify=True)
+        source.failures.append(UnavailableError("gone"))
         assert await read_all(content.body, len(DATA)) == DATA
         assert [request.range for request in other.opened] == [ByteRange(5_000_000)]
         assert (content.givers, content.relays) == (["upstream", "peer"], ["rae"])
@@ -426,15 +360,15 @@ async def test_a_source_that_takes_too_long_to_go_on_is_not_waited_for(monkeypat
             await asyncio.Event().wait()
             raise NotFoundError
 
-    content = resuming(Hanging(), BLOB, await Tap(fails_at=3_000_000).open(BLOB))
+    content = resuming(Hanging(), BLOB, await FakeRegistry(fails_at=3_000_000).open(BLOB))
     with pytest.raises(NoSourceLeftError):
         await read_all(content.body, len(DATA))
 
 
 async def test_when_every_source_is_lost_readers_get_what_there_is_and_newcomers_begin_anew(tmp_path: Path) -> None:
-    tap = Tap(fails_at=3_000_000)
+    source = FakeRegistry(fails_at=3_000_000)
     async with place(tmp_path) as here:
-        content = await here.open(tap)
+        content = await here.open(source)
         received = bytearray()
 
         async def receive() -> None:
@@ -446,43 +380,43 @@ async def test_when_every_source_is_lost_readers_get_what_there_is_and_newcomers
             await receive()
         assert received == DATA[:3_000_000]
         await content.body.aclose()
-        assert len(tap.opened) > 1
-        tap.fails_at = None
-        assert await here.read(tap) == DATA
+        assert len(source.opened) > 1
+        source.fails_at = None
+        assert await here.read(source) == DATA
 
 
 @pytest.mark.parametrize("limit", [0, 3_000_000])
 async def test_on_a_full_disk_readers_go_on_from_elsewhere(tmp_path: Path, limit: int) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
         with files_limited_to(limit):
-            content = resuming(tap, BLOB, await here.open(tap))
+            content = resuming(source, BLOB, await here.open(source))
             assert await read_all(content.body, len(DATA)) == DATA
         await here.over()
 
 
 async def test_what_nobody_else_reads_is_relayed_without_a_copy_unless_it_is_to_be_hashed(tmp_path: Path) -> None:
-    tap = Tap(origin="peer", only_reader=True)
+    source = FakeRegistry(origin="peer", only_reader=True)
     async with place(tmp_path) as here:
-        content = await here.transfers.open(BLOB, tap, tap, verify=False)
+        content = await here.transfers.open(BLOB, source, source, verify=False)
         assert len(here.transfers) == 0
         assert await read_all(content.body, len(DATA)) == DATA
-        tap.only_reader = False
-        content = await here.transfers.open(BLOB, tap, tap, verify=False)
+        source.only_reader = False
+        content = await here.transfers.open(BLOB, source, source, verify=False)
         assert len(here.transfers) == 1, "a second reader's copy is for the others"
         assert await read_all(content.body, len(DATA)) == DATA
-        tap.only_reader = True
-        await (await here.transfers.open(BLOB, tap, tap, verify=True)).body.aclose()
+        source.only_reader = True
+        await (await here.transfers.open(BLOB, source, source, verify=True)).body.aclose()
         assert len(here.transfers) == 1
 
 
 async def test_beyond_the_limit_of_the_spool_objects_are_relayed(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path, bytes_max=len(DATA) - 1) as here:
-        assert await asyncio.gather(*(here.read(tap) for _ in range(3))) == [DATA] * 3
-        assert len(tap.opened) == tap.unshared == 3
+        assert await asyncio.gather(*(here.read(source) for _ in range(3))) == [DATA] * 3
+        assert len(source.opened) == source.unshared == 3
         with pytest.raises(UnavailableError):
-            await here.open(tap, verify=True)
+            await here.open(source, verify=True)
 
 
 async def test_the_room_of_a_transfer_that_is_over_is_free_again(
@@ -491,8 +425,8 @@ async def test_the_room_of_a_transfer_that_is_over_is_free_again(
     monkeypatch.setattr(transfer, "LINGER_S", 0.0)
     async with place(tmp_path, bytes_max=len(DATA)) as here:
         for number in range(1, 4):
-            tap = Tap()
-            assert await here.read(tap, verify=True) == DATA, number
+            source = FakeRegistry()
+            assert await here.read(source, verify=True) == DATA, number
             await here.over()
 
 
@@ -508,10 +442,10 @@ async def test_a_window_holds_a_part_of_a_large_object_and_every_byte_is_right(
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", PUNCH_BYTES)
     monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
     data = random.Random(3).randbytes(80_000_000)
-    tap = Tap(data, len(data))
+    source = FakeRegistry(data, len(data))
     request = BLOB.by_digest(Digest.of(data))
     async with place(tmp_path, bytes_max=5 * PUNCH_BYTES) as here:
-        app = create_registry(Shared(here.transfers, tap, tap), Metrics().face("client"))
+        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
         async with serving(app) as url, aiohttp.ClientSession() as session:
             hashed, size = request.digest.hasher(), 0
             async with session.get(f"{url}/v2/lib/app/blobs/{request.digest}?ns=registry.test") as response:
@@ -521,7 +455,7 @@ async def test_a_window_holds_a_part_of_a_large_object_and_every_byte_is_right(
                     for each in here.transfers._running:
                         assert os.fstat(each.descriptor).st_blocks * 512 <= 4 * PUNCH_BYTES + METADATA_BYTES
             assert (size, hashed.hexdigest()) == (len(data), request.digest.hex)
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_a_spool_directory_that_is_not_there_is_made(tmp_path: Path) -> None:
@@ -591,18 +525,18 @@ async def test_nobody_joins_where_a_window_has_a_hole(tmp_path: Path, monkeypatc
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", PUNCH_BYTES)
     monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
     data = random.Random(4).randbytes(60_000_000)
-    tap = Tap(data, len(data))
+    source = FakeRegistry(data, len(data))
     request = BLOB.by_digest(Digest.of(data))
     async with place(tmp_path, bytes_max=5 * PUNCH_BYTES) as here:
-        content = await here.open(tap, request)
+        content = await here.open(source, request)
         received = 0
         async for piece in content.body.pieces():
             async for chunk in read_piece(piece):
                 received += len(chunk)
             if received > 50_000_000:
                 break
-        assert await here.read(tap, request) == data
-        assert len(tap.opened) == 2
+        assert await here.read(source, request) == data
+        assert len(source.opened) == 2
         await content.body.aclose()
 
 
@@ -622,59 +556,62 @@ async def windows(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGene
 async def test_a_full_window_that_nobody_reads_waits_for_who_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here:
-        await (await here.open(tap, LARGE_BLOB)).body.aclose()
-        await until(tap, 4 * PUNCH_BYTES)
+        await (await here.open(source, LARGE_BLOB)).body.aclose()
+        await until(source, 4 * PUNCH_BYTES)
         await asyncio.sleep(0.1)
         rest = LARGE_BLOB.in_part(ByteRange.starting_at(1_000_000))
-        assert await here.read(tap, rest) == LARGE[1_000_000:]
-        assert len(tap.opened) == 1
+        assert await here.read(source, rest) == LARGE[1_000_000:]
+        assert len(source.opened) == 1
 
 
 async def test_a_full_window_whose_only_reader_leaves_is_given_up_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.1)
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here:
-        content = await here.open(tap, LARGE_BLOB)
-        await until(tap, 4 * PUNCH_BYTES)
+        content = await here.open(source, LARGE_BLOB)
+        await until(source, 4 * PUNCH_BYTES)
         await asyncio.sleep(0.1)
         await content.body.aclose()
         await here.over()
-        assert tap.closed == 1
+        assert source.closed == 1
 
 
 async def test_a_reader_for_whom_others_waited_too_long_is_left_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here:
-        slow = (await here.open(tap, LARGE_BLOB)).body
+        slow = (await here.open(source, LARGE_BLOB)).body
         pieces = slow.pieces()
         piece = await anext(pieces)
-        assert await here.read(tap, LARGE_BLOB) == LARGE
+        assert await here.read(source, LARGE_BLOB) == LARGE
         assert [chunk async for chunk in read_piece(piece)] == [], "there is a hole now"
         with pytest.raises(LeftBehindError):
             await anext(pieces)
         await slow.aclose()
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["left behind", "broken"])
 async def test_only_a_giver_that_breaks_off_is_not_asked_for_the_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: bool
 ) -> None:
-    tap, elsewhere = Tap(LARGE, len(LARGE), fails_at=PUNCH_BYTES if broken else None), Tap(LARGE, len(LARGE))
+    source, elsewhere = (
+        FakeRegistry(LARGE, len(LARGE), fails_at=PUNCH_BYTES if broken else None),
+        FakeRegistry(LARGE, len(LARGE)),
+    )
     async with windows(tmp_path, monkeypatch) as here:
-        content = await tap.open(LARGE_BLOB) if broken else await here.open(tap, LARGE_BLOB)
+        content = await source.open(LARGE_BLOB) if broken else await here.open(source, LARGE_BLOB)
         content.holder = "giver"
         body = resuming(elsewhere, LARGE_BLOB, content).body
         async with aclosing(body.pieces()) as pieces:
             received = bytearray(b"".join([chunk async for chunk in read_piece(await anext(pieces))]))
             if not broken:
-                assert await here.read(tap, LARGE_BLOB) == LARGE
+                assert await here.read(source, LARGE_BLOB) == LARGE
             async for piece in pieces:
                 received += b"".join([chunk async for chunk in read_piece(piece)])
         assert received == LARGE
@@ -685,11 +622,11 @@ async def test_only_a_giver_that_breaks_off_is_not_asked_for_the_rest(
 async def test_a_reader_that_moves_is_waited_for_however_slow_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here:
         monkeypatch.setattr(spool_window, "HELD_UP_S", 0.5)
-        slow = (await here.open(tap, LARGE_BLOB)).body
-        fast = asyncio.create_task(here.read(tap, LARGE_BLOB))
+        slow = (await here.open(source, LARGE_BLOB)).body
+        fast = asyncio.create_task(here.read(source, LARGE_BLOB))
         received = bytearray()
         async for piece in slow.pieces():
             await asyncio.sleep(0.02)
@@ -698,7 +635,7 @@ async def test_a_reader_that_moves_is_waited_for_however_slow_it_is(
         assert received == LARGE
         assert await fast == LARGE
         await slow.aclose()
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 @dataclass(eq=False)
@@ -781,9 +718,9 @@ def test_who_takes_long_for_a_step_but_moves_is_waited_for_until_it_stands_still
 
 
 async def test_what_is_taken_of_a_piece_shows_that_its_reader_moves(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
-        body = (await here.open(tap)).body
+        body = (await here.open(source)).body
         (reader,) = next(iter(here.transfers._running))._readers
         async with aclosing(body.pieces()) as pieces:
             piece = await anext(pieces)
@@ -799,24 +736,24 @@ async def test_what_is_taken_of_a_piece_shows_that_its_reader_moves(tmp_path: Pa
 async def test_readers_who_are_as_slow_as_each_other_are_all_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, readers: int
 ) -> None:
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here:
-        bodies = [(await here.open(tap, LARGE_BLOB)).body for _ in range(readers)]
+        bodies = [(await here.open(source, LARGE_BLOB)).body for _ in range(readers)]
         pauses = [await anext(body.pieces()) for body in bodies]
-        await until(tap, 4 * PUNCH_BYTES)
+        await until(source, 4 * PUNCH_BYTES)
         await asyncio.sleep(3 * spool_window.HELD_UP_S)
         assert [moved(piece) for piece in pauses] == [0] * readers
         assert await asyncio.gather(*(read_all(body, len(LARGE)) for body in bodies)) == [LARGE] * readers
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_a_client_that_is_left_behind_sees_right_bytes_and_an_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tap = Tap(LARGE, len(LARGE))
+    source = FakeRegistry(LARGE, len(LARGE))
     path = f"/v2/lib/app/blobs/{LARGE_BLOB.digest}?ns=registry.test"
     async with windows(tmp_path, monkeypatch) as here:
-        app = create_registry(Shared(here.transfers, tap, tap), Metrics().face("client"))
+        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
         async with serving(app) as url:
             host, port = url.removeprefix("http://").split(":")
             reader, writer = await asyncio.open_connection(host, int(port))
@@ -828,44 +765,46 @@ async def test_a_client_that_is_left_behind_sees_right_bytes_and_an_end(
             assert len(received) < len(LARGE)
             assert LARGE.startswith(received)
             writer.close()
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 async def test_hashed_bytes_that_are_right_are_given_to_the_end(tmp_path: Path) -> None:
     async with place(tmp_path) as here:
-        assert await here.read(Tap(), verify=True) == DATA
+        assert await here.read(FakeRegistry(), verify=True) == DATA
         assert here.corrupt == []
 
 
 async def test_the_end_of_wrong_bytes_is_given_to_nobody_and_their_giver_is_named(tmp_path: Path) -> None:
-    tap = Tap(DATA[:-1] + b"x")
+    source = FakeRegistry(DATA[:-1] + b"x")
     async with place(tmp_path) as here:
-        content = await here.open(tap, verify=True)
+        content = await here.open(source, verify=True)
         with pytest.raises(CorruptError):
             await read_all(content.body, len(DATA))
         assert here.corrupt == [(DIGEST, ["upstream"], [])]
-        assert await here.read(Tap(), verify=True) == DATA, "wrong bytes are not shared with those who come later"
+        assert await here.read(FakeRegistry(), verify=True) == DATA, (
+            "wrong bytes are not shared with those who come later"
+        )
 
 
 async def test_relays_of_wrong_bytes_are_named_as_well(tmp_path: Path) -> None:
     async with place(tmp_path) as here:
-        content = await here.open(Tap(DATA[:-1] + b"x", relays=["rae"]), verify=True)
+        content = await here.open(FakeRegistry(DATA[:-1] + b"x", relays=["rae"]), verify=True)
         with pytest.raises(CorruptError):
             await read_all(content.body, len(DATA))
         assert here.corrupt == [(DIGEST, ["upstream"], ["rae"])]
 
 
 async def test_a_small_blob_that_comes_wrong_through_a_relay_is_for_that_to_blame(tmp_path: Path) -> None:
-    wrong = Tap(bytes(1) + SMALL[1:], relays=["rae"])
+    wrong = FakeRegistry(bytes(1) + SMALL[1:], relays=["rae"])
     async with place(tmp_path) as here:
-        content = await here.transfers.open(SMALL_BLOB, wrong, Tap(SMALL), verify=False)
+        content = await here.transfers.open(SMALL_BLOB, wrong, FakeRegistry(SMALL), verify=False)
         assert await read_all(content.body, len(SMALL)) == SMALL
         assert len(wrong.opened) == 1
         assert here.corrupt == []
 
 
 async def test_a_transfer_that_is_not_hashed_is_not_shared_with_who_wants_it_verified(tmp_path: Path) -> None:
-    wrong, right = Tap(b"x" + DATA[1:]), Tap()
+    wrong, right = FakeRegistry(b"x" + DATA[1:]), FakeRegistry()
     async with place(tmp_path) as here:
         assert await here.read(wrong) != DATA
         assert await here.read(right, verify=True) == DATA
@@ -873,31 +812,31 @@ async def test_a_transfer_that_is_not_hashed_is_not_shared_with_who_wants_it_ver
 
 
 async def test_what_is_in_flight_is_given_to_peers_in_the_name_of_the_same_registry_alone(tmp_path: Path) -> None:
-    tap = Tap(open_until=1_000_000)
+    source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
         peers = InFlight(here.transfers)
         with pytest.raises(NotFoundError):
             await peers.open(BLOB)
-        content = await here.open(tap)
+        content = await here.open(source)
         follower = await peers.open(BLOB)
         assert (await peers.resolve(BLOB)).size == len(DATA)
         elsewhere = Request(Repository("other.test", "lib/app"), Kind.BLOB, DIGEST)
         for ask in (peers.open, peers.resolve):
             with pytest.raises(NotFoundError):
                 await ask(elsewhere)
-        tap.open_until = len(DATA)
+        source.open_until = len(DATA)
         assert await read_all(follower.body, len(DATA)) == DATA
         await content.body.aclose()
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
 
 
 @pytest.mark.timeout(60)
 async def test_a_thousand_slow_readers_cost_neither_threads_nor_memory(tmp_path: Path) -> None:
-    tap = Tap()
+    source = FakeRegistry()
     request = f"GET /v2/lib/app/blobs/{DIGEST}?ns=registry.test HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
     loop = asyncio.get_running_loop()
     async with place(tmp_path) as here, AsyncExitStack() as stack:
-        app = create_registry(Shared(here.transfers, tap, tap), Metrics().face("client"))
+        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
         url = await stack.enter_async_context(serving(app))
         host, port = url.removeprefix("http://").split(":")
 
@@ -916,7 +855,7 @@ async def test_a_thousand_slow_readers_cost_neither_threads_nor_memory(tmp_path:
         readers = [await slow_reader() for _ in range(990)]
         assert threading.active_count() <= threads
         assert resident_bytes() - memory < 990 * 30_000
-        assert len(tap.opened) == 1
+        assert len(source.opened) == 1
         received = b""
         while len(received.partition(b"\r\n\r\n")[2]) < len(DATA):
             received += await loop.sock_recv(readers[-1], 2**22)
@@ -933,13 +872,13 @@ async def test_ten_thousand_requests_that_are_given_up_leave_nothing_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.05)
-    tap = Tap(DATA[:300_000], 200_000)
-    request = BLOB.by_digest(Digest.of(tap.data))
+    source = FakeRegistry(DATA[:300_000], 200_000)
+    request = BLOB.by_digest(Digest.of(source.data))
     before = descriptors()
     async with place(tmp_path) as here:
 
         async def give_up(number: int) -> None:
-            opening = asyncio.create_task(here.open(tap, request))
+            opening = asyncio.create_task(here.open(source, request))
             for _ in range(number % 7):
                 await asyncio.sleep(0.002)
             opening.cancel()
@@ -961,16 +900,16 @@ async def test_ten_thousand_requests_that_are_given_up_leave_nothing_behind(
 
 
 async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_client_comes_back(tmp_path: Path) -> None:
-    tap = Tap(fails_at=5_000_000)
+    source = FakeRegistry(fails_at=5_000_000)
 
     class Lost:
         """No other source goes on, so what came is kept for whoever brings one."""
 
         async def resolve(self, request: Request) -> Descriptor:
-            return await tap.resolve(request)
+            return await source.resolve(request)
 
         async def open(self, request: Request) -> Content:
-            return resuming(Missing(), request, await tap.open(request))
+            return resuming(Missing(), request, await source.open(request))
 
     async with place(tmp_path) as here:
         content = await here.transfers.open(BLOB, Lost(), Lost(), verify=False)
@@ -981,14 +920,14 @@ async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_clien
         assert paused.written == 5_000_000
         with pytest.raises(NotFoundError):
             await InFlight(here.transfers).open(BLOB)
-        tap.fails_at, tap.origin, tap.relays = None, "peer", ["rae"]
-        rest = await here.open(tap, BLOB.in_part(ByteRange.starting_at(4_000_000)))
+        source.fails_at, source.origin, source.relays = None, "peer", ["rae"]
+        rest = await here.open(source, BLOB.in_part(ByteRange.starting_at(4_000_000)))
         assert await read_all(rest.body, len(DATA)) == DATA[4_000_000:]
         for each in (content, rest):
             assert (each.givers, each.relays) == (["upstream", "peer"], ["rae"])
-        assert tap.opened[-1] == BLOB.in_part(ByteRange.starting_at(5_000_000))
-        assert await here.read(tap) == DATA
-        assert len(tap.opened) == 2
+        assert source.opened[-1] == BLOB.in_part(ByteRange.starting_at(5_000_000))
+        assert await here.read(source) == DATA
+        assert len(source.opened) == 2
 
 
 class Missing:
@@ -1010,22 +949,22 @@ async def test_a_transfer_that_fails_after_a_write_is_not_continued(
         monkeypatch.undo()
         raise OSError(errno.EMFILE, "too many open files")
 
-    tap = Tap()
+    source = FakeRegistry()
     async with place(tmp_path) as here:
         monkeypatch.setattr(os, "dup", full)
-        assert await here.read(tap) == DATA
-        assert await here.read(tap) == DATA
+        assert await here.read(source) == DATA
+        assert await here.read(source) == DATA
 
 
 async def test_what_is_to_be_verified_is_given_again_when_a_window_has_passed_its_beginning(tmp_path: Path) -> None:
     data = random.Random(1).randbytes(70_000_000)
     request = BLOB.by_digest(Digest.of(data))
-    tap = Tap(data, len(data))
+    source = FakeRegistry(data, len(data))
     async with place(tmp_path, 2 * spool.WINDOW_BYTES_MIN) as here:
         for opened in (1, 2, 3):
-            content = await here.open(tap, request, verify=True)
+            content = await here.open(source, request, verify=True)
             assert Digest.of(await read_all(content.body, len(data))) == request.digest
-            assert len(tap.opened) == opened
-        first, second = [await here.open(tap, request, verify=True) for _ in range(2)]
+            assert len(source.opened) == opened
+        first, second = [await here.open(source, request, verify=True) for _ in range(2)]
         for content in (first, second):
             await content.body.aclose()

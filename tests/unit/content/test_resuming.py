@@ -1,0 +1,111 @@
+"""The resume loop is at least as patient as a runtime that pulls without a mirror. In simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from mirror.content import streamed_body
+from mirror.content.resuming import CHECK_S, SILENCE_S, resuming
+from mirror.content.source import read_all
+from mirror.content.throughput import Rating
+from mirror.errors import NoSourceLeftError, RefusedError, UnavailableError
+from mirror.oci import ByteRange
+from tests.fakes import BLOB, DATA, FakePeer, FakeRegistry
+from tests.simulated_time import run
+
+STALLS_AT = 3_000_000
+
+
+def unreachable() -> FakeRegistry:
+    return FakeRegistry(failures=[UnavailableError("no route to host") for _ in range(1000)])
+
+
+async def pull(first: FakeRegistry, others: FakeRegistry, *, rating: Rating = Rating.FAIR) -> float:
+    """Read the whole blob; returns how long that took."""
+
+    async def judge(_rate: float, _position: int) -> Rating:
+        return rating
+
+    content = await first.open(BLOB)
+    content.judge = judge
+    if content.holder:
+        content.source = "peer_in_flight"
+    assert await read_all(resuming(others, BLOB, content).body, len(DATA)) == DATA
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("gap_s", [8.0, 120.0])
+def test_a_silent_connection_to_the_registry_is_kept_while_no_other_can_be_opened(gap_s: float) -> None:
+    async def scene() -> None:
+        registry, others = FakeRegistry(open_until=STALLS_AT), unreachable()
+        asyncio.get_running_loop().call_later(gap_s, setattr, registry, "open_until", len(DATA))
+        assert await pull(registry, others) == pytest.approx(gap_s, abs=0.1)
+        assert others.opened
+
+    run(scene())
+
+
+@pytest.mark.parametrize("failures", [0, 20])
+def test_a_silent_connection_is_left_as_soon_as_another_delivers(failures: int) -> None:
+    registry = FakeRegistry(open_until=STALLS_AT)
+    others = FakeRegistry(failures=[UnavailableError("no route to host") for _ in range(failures)])
+    assert SILENCE_S < run(pull(registry, others)) < SILENCE_S + (failures + 2) * CHECK_S
+    assert others.opened[-1].range == ByteRange.starting_at(STALLS_AT)
+    assert (registry.unshared, registry.closed, others.closed) == (1, 1, 1)
+
+
+def test_an_expired_token_ends_the_wait_so_that_the_runtime_can_log_in_again() -> None:
+    async def scene() -> None:
+        with pytest.raises(NoSourceLeftError):
+            await pull(FakeRegistry(open_until=STALLS_AT), FakeRegistry(failures=[RefusedError(401)] * 2))
+        assert asyncio.get_running_loop().time() < SILENCE_S + 2 * CHECK_S
+
+    run(scene())
+
+
+def test_the_wait_ends_after_the_runtime_has_given_up() -> None:
+    async def scene() -> None:
+        with pytest.raises(NoSourceLeftError):
+            await pull(FakeRegistry(open_until=STALLS_AT), unreachable())
+        assert 300 < asyncio.get_running_loop().time() < streamed_body.SILENCE_S + 2 * SILENCE_S
+
+    run(scene())
+
+
+def test_a_follower_outlasts_an_outage_that_its_leader_waits_out() -> None:
+    others = FakeRegistry(failures=[UnavailableError("no route to host") for _ in range(40)])
+    assert run(pull(FakePeer(open_until=STALLS_AT, silence_s=15.0), others)) > 40
+
+
+@pytest.mark.parametrize(
+    ("first", "rating"),
+    [
+        (FakeRegistry(fails_at=STALLS_AT), Rating.FAIR),
+        (FakePeer(fails_at=STALLS_AT), Rating.FAIR),
+        (FakePeer(open_until=STALLS_AT), Rating.HOPELESS),
+    ],
+    ids=["the registry breaks off", "the leader crashes", "the leader loses power"],
+)
+def test_after_other_failures_the_runtime_gets_its_turn_at_once(first: FakeRegistry, rating: Rating) -> None:
+    """The runtime may reach the registry when the agent cannot."""
+    others = unreachable()
+    with pytest.raises(NoSourceLeftError):
+        run(pull(first, others, rating=rating))
+    assert len(others.opened) == 1
+
+
+@pytest.mark.parametrize("slow", ["client", "transfer"])
+def test_no_second_connection_is_opened_for_a_slow_client_or_beside_another_resume_loop(slow: str) -> None:
+    async def scene() -> None:
+        registry, others = FakeRegistry(open_until=STALLS_AT), FakeRegistry()
+        asyncio.get_running_loop().call_later(3 * SILENCE_S, setattr, registry, "open_until", len(DATA))
+        content = await registry.open(BLOB)
+        if slow == "transfer":
+            content = resuming(unreachable(), BLOB, content)
+        async for _ in resuming(others, BLOB, content).body.pieces():
+            await asyncio.sleep(3 * SILENCE_S if slow == "client" else 0)
+        assert not others.opened
+
+    run(scene())
