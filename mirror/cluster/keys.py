@@ -6,6 +6,9 @@
   `T`, its owner's store has the object under this name since then, whoever gave it the name (a runtime also dates
   what it pulled long ago, imported or named itself); `V`, its owner *verified* the name: it asked the registry then,
   or was told by a node that did; `I`, what was verified until then is no longer to be believed (without a digest).
+- *fact*: `N<origin> <at_ms> <digest or -> <platforms or -> <registry>/<name>:<tag>`, as text. Its owner keeps this
+  `mirror.cluster.meaning.Fact` in its store, with an image. It is in the tag's group too, and does not expire.
+- *incomplete*: `L<algorithm><digest>`. Its owner has the manifest of a tagged image, but not all of its layers.
 - *switch*: `K<at><1 or 0>`. Since then anything is mirrored, or nothing. All of them are one group; the latest counts.
 - *switcher*: `W<at><1 or 0><who>`. Who brought the switch into this state. All are one group.
 - *protection*: `P<rules>`. Its owner protects these registries: see `mirror.cluster.protection`. All are one group.
@@ -15,26 +18,21 @@
 An agent passes over what begins with another byte, so a new kind of element does not disturb those of earlier releases.
 
 `<algorithm>` is one byte, the digest its raw bytes, so a content element is 33 bytes for sha256.
-
-What is known of a tag is `Known`: whether it is fresh, verified elements alone say; a node whose runtime holds an old
-image cannot make it stale. When the registry is away the last verified meaning counts, and only without one what
-stores have.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
+from mirror.cluster.meaning import SKEW_S_MAX, Fact, Origin
 from mirror.oci import Digest, InvalidReferenceError, Tag, parse_image_name
 
 if TYPE_CHECKING:
     from mirror.oci import Repository
-
-SKEW_S_MAX: Final = 60
-"""What lies further in the future is not believed: the clock of whoever wrote it is wrong."""
 
 SWITCH_GROUP: Final = b"K"
 """No tag's group: that has a slash and a colon."""
@@ -46,6 +44,7 @@ USE_GROUP: Final = b"U"
 _ALGORITHMS: Final = {"sha256": b"\x01", "sha512": b"\x02"}
 _LENGTHS: Final = {1: ("sha256", 32), 2: ("sha512", 64)}
 _AT_BYTES: Final = 8
+_FACT: Final = re.compile(rb"N([a-z]+) (\d{1,18}) ([!-~]+) ([!-~]+) ([!-~]+/[!-~]+)")
 
 
 def object_name(registry: str, digest: Digest) -> str:
@@ -68,6 +67,30 @@ def content_prefix(short: str) -> bytes:
 def content_digest(key: bytes) -> Digest:
     """The digest in a content element."""
     return Digest(_LENGTHS[key[0]][0], key[1:].hex())
+
+
+def incomplete_key(image: Digest) -> bytes:
+    """The element that says that its owner cannot serve all layers of an image."""
+    return b"L" + content_key(image)
+
+
+def fact_key(group: bytes, fact: Fact) -> bytes:
+    """The element that states a fact about a tag. Stores keep the same bytes, so they are printable."""
+    return f"N{fact.origin.value} {fact.at_ms} {fact.digest or '-'} {','.join(fact.platforms) or '-'} ".encode() + group
+
+
+def parse_fact(key: bytes) -> tuple[bytes, Fact] | None:
+    """The tag's group and the fact in an element; None for another element. (Any member can send anything.)"""
+    if match := _FACT.fullmatch(key):
+        origin, at_ms, digest, platforms = (each.decode() for each in match.groups()[:4])
+        with suppress(ValueError):
+            return match[5], Fact(
+                Origin(origin),
+                int(at_ms),
+                None if digest == "-" else Digest.parse(digest),
+                () if platforms == "-" else tuple(platforms.split(",")),
+            )
+    return None
 
 
 def tag_group(repository: Repository, tag: Tag) -> bytes:
@@ -107,6 +130,11 @@ class TagElement:
         digest = content_key(self.digest) if self.digest else b""
         return self.word.value + self.at.to_bytes(_AT_BYTES, "big") + digest + self.group
 
+    @property
+    def fact(self) -> Fact:
+        """What the element states."""
+        return Fact(_ORIGINS[self.word], self.at * 1000, self.digest)
+
     @classmethod
     def parse(cls, key: bytes) -> TagElement | None:
         """Read an element; None for one that is no tag. (Any member can send anything.)"""
@@ -124,21 +152,44 @@ class TagElement:
 
 
 _WORDS: Final = {word.value: word for word in TagFact}
+_ORIGINS: Final = {
+    TagFact.STORED: Origin.NAME,
+    TagFact.VERIFIED: Origin.REGISTRY,
+    TagFact.INVALIDATED: Origin.INVALIDATION,
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What the cluster knows of a tag: when it was last verified, to mean which digest; what stores last had."""
+    """What the cluster knows of a tag, for this node's platform.
+
+    `verified` is the registry's newest answer while a running agent vouches for it; only that makes a tag fresh.
+    `stored` is what the tag means without it. `meaning` is the fact that `mirror.cluster.meaning.decide` chose among
+    `facts`, and `recalled` says that the tag was invalidated since.
+    """
 
     verified: Digest | None = None
     verified_at: int = 0
     stored: Digest | None = None
     invalidated_at: int = 0
+    meaning: Fact | None = field(default=None, compare=False)
+    facts: tuple[Fact, ...] = field(default=(), compare=False)
+    recalled: bool = field(default=False, compare=False)
 
     @property
     def last(self) -> Digest | None:
-        """The last that it was known to mean."""
-        return self.verified or self.stored
+        """What the tag means when the registry cannot say."""
+        return self.meaning.digest if self.meaning else self.verified or self.stored
+
+    @property
+    def answer(self) -> Fact | None:
+        """The newest push, removal or answer of the registry."""
+        return self.meaning if self.meaning and self.meaning.is_answer else None
+
+    def next_at_ms(self, now: float) -> int:
+        """The date for a new answer: after the newest known one, also if that came from a clock that is ahead."""
+        now_ms, answer = int(now * 1000), self.answer
+        return max(now_ms, answer.at_ms + 1) if answer and not answer.is_future(now_ms) else now_ms
 
     def fresh(self, now: float, ttl_s: float) -> Digest | None:
         """What it means, if that was verified less than `ttl_s` ago and not invalidated since."""
@@ -212,6 +263,8 @@ def group_of(key: bytes) -> bytes | None:
     """Tells gossip's index which elements to find by name."""
     if element := TagElement.parse(key):
         return element.group
+    if noted := parse_fact(key):
+        return noted[0]
     if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchElement.parse(key) else None

@@ -1,10 +1,11 @@
-"""What nodes tell each other of tags, and of the kill switch: knowledge that is nobody's content.
+"""What nodes gossip about tags, and the kill switch.
 
-Each element is said by whoever knows it first-hand (`mirror.cluster.keys`), and withdrawn when it is of no use any
-more. The state of the switch is taken up by everybody, so that it does not depend on who threw it.
+This reads all facts about a tag and applies the rule in `mirror.cluster.meaning`. It also publishes the facts that only
+a running agent knows: fresh answers of a registry, and invalidations. `mirror.cluster.tag_notes` makes them last.
+Every node repeats the state of the switch, so that it does not depend on the node that set it.
 
-Clocks of nodes differ. What was verified is compared with this node's clock, within `SKEW_S_MAX`; an invalidation and
-a switch are dated after everything that they are to outrank.
+Clocks differ. An answer is compared with this node's clock, within `SKEW_S_MAX`; an invalidation and a switch are dated
+after everything that they have to outrank.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from heapq import nlargest
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import SKEW_S_MAX, SWITCH_GROUP, Known, SwitchElement, TagElement, TagFact, tag_group
+from mirror.cluster.keys import SWITCH_GROUP, Known, SwitchElement, TagElement, TagFact, parse_fact, tag_group
+from mirror.cluster.meaning import SKEW_S_MAX, Fact, Origin, decide, last_invalidation, recall
+from mirror.content.platforms import HERE
 from mirror.oci import InvalidReferenceError, Tag, parse_image_name
 
 if TYPE_CHECKING:
@@ -25,8 +28,7 @@ if TYPE_CHECKING:
     from mirror.oci import Digest, Repository
 
 VERIFIED_S_MAX: Final = 24 * 3600
-"""How long a verified tag counts for anything, and how long an invalidation is kept: one that nobody renewed must not
-outlive what stores know."""
+"""How long an agent publishes an answer or an invalidation. After that only the notes in stores remain."""
 VERIFIED_MAX: Final = 4096
 """Verified tags and invalidations of this node; the oldest go first."""
 TIDY_INTERVAL_S: Final = 10.0
@@ -47,22 +49,23 @@ class Verified:
 class ClusterTags:
     """What this node hears from the others, and tells them; `now` and `at` are in seconds of Unix time."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, platform: str = HERE) -> None:
         self._node = node
+        self._platform = platform
         self._said: dict[tuple[TagFact, bytes], TagElement] = {}  # the oldest comes first
         self._switch: SwitchElement | None = None
         self._mirroring, self._seen = True, -1
 
     def known(self, repository: Repository, tag: Tag, now: float) -> Known:
         """What this node and the others know of a tag."""
-        return self._known(tag_group(repository, tag), now)
+        return self.known_by_group(tag_group(repository, tag), now)
 
     def tags(self, repository: Repository, now: float) -> list[Tag]:
         """The tags of a repository that this node and the others know a meaning of, in no order."""
         prefix = f"{repository}:".encode()
         tags = []
         for group in self._node.groups():
-            if group.startswith(prefix) and self._known(group, now).last is not None:
+            if group.startswith(prefix) and self.known_by_group(group, now).last is not None:
                 with suppress(InvalidReferenceError, UnicodeDecodeError):
                     tags.append(Tag.parse(group.removeprefix(prefix).decode()))
         return tags
@@ -98,7 +101,8 @@ class ClusterTags:
 
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
         """Let no node believe any more what was verified of a tag until now, be it by a clock that is ahead."""
-        at = max(int(now), self.known(repository, tag, now).verified_at)
+        answer = self.known(repository, tag, now).answer
+        at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
         self._say(TagElement(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
 
     @property
@@ -129,26 +133,38 @@ class ClusterTags:
         if latest_switch is not None and latest_switch != self._switch:
             self._take_up(latest_switch)
         for element in list(self._said.values()):
-            latest = self._known(element.group, now)
+            latest = self.known_by_group(element.group, now)
             outdated = element.word is TagFact.VERIFIED and latest.verified != element.digest
             if outdated or element.at <= now - VERIFIED_S_MAX:
                 self._unsay(element)
 
-    def _known(self, group: bytes, now: float) -> Known:
-        latest: dict[TagFact, tuple[int, Digest | None]] = {}
+    def known_by_group(self, group: bytes, now: float) -> Known:
+        """The same as `known`, for a group of `mirror.cluster.keys`."""
+        facts, verified, now_ms = [], [], int(now * 1000)
         for key in self._node.keys_in_group(group):
-            element = TagElement.parse(key)
-            if element is None:
-                continue
-            if element.word is not TagFact.STORED and not now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX:
-                continue
-            latest[element.word] = max(latest.get(element.word, (-1, None)), (element.at, element.digest))
-        verified_at, verified = latest.get(TagFact.VERIFIED, (0, None))
+            if noted := parse_fact(key):
+                facts.append(noted[1])
+            elif (element := TagElement.parse(key)) and (
+                element.word is TagFact.STORED or now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX
+            ):
+                facts.append(element.fact)
+                if element.word is TagFact.VERIFIED:
+                    verified.append((element.at, element.digest))
+        meaning, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
+        verified_at, digest = max(verified, default=(0, None))
+        if meaning is None or meaning.digest != digest:
+            verified_at, digest = 0, None
+        stored = meaning
+        if digest is not None:
+            stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)
         return Known(
-            verified,
+            digest,
             verified_at,
-            latest.get(TagFact.STORED, (0, None))[1],
-            latest.get(TagFact.INVALIDATED, (0, None))[0],
+            stored.digest if stored else None,
+            _seconds(invalidation) if invalidation else 0,
+            meaning,
+            tuple(facts),
+            recalled=recall(facts, meaning, now_ms) is not None,
         )
 
     def _latest_switch(self) -> SwitchElement | None:
@@ -172,3 +188,8 @@ class ClusterTags:
     def _unsay(self, element: TagElement) -> None:
         del self._said[element.word, element.group]
         self._node.remove(element.key)
+
+
+def _seconds(fact: Fact) -> int:
+    """A fact's date, rounded up."""
+    return -(-fact.at_ms // 1000)
