@@ -75,6 +75,7 @@ from mirror.observability.metrics import CONTENT_TYPE, Metrics
 from mirror.oci import Digest
 from mirror.page import PAGE_PREFIX, create_page
 from mirror.page.token import TokenMiddleware, read_token
+from mirror.peers.audit import Audits
 from mirror.peers.mac import KEY_LABEL, PeerMac
 from mirror.peers.piece_giver import PieceGiver, Supply
 from mirror.peers.piece_taker import PieceTaker
@@ -376,7 +377,9 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         )
     )
     upstream = await stack.enter_async_context(Upstream(agent.live.registries, metrics.fetched))
-    content_upstream = LastResort(upstream, peers)
+    content_upstream = LastResort(upstream, peers, index.suspects)
+    audits = Audits(agent.quarantine, index.suspects, peers.open_at)
+    stack.push_async_callback(audits.aclose)
     spool = Spool(settings.spool_dir, settings.spool_bytes_max)
     await asyncio.to_thread(spool.check)
     transfers = await stack.enter_async_context(
@@ -429,6 +432,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         holds=lambda digest: agent.node.holds(content_key(digest)),
         check=authorization.check,
         in_step=in_step,
+        audit=audits.start,
     )
     stack.push_async_callback(pull.aclose)
     tags = Tags(

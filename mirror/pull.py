@@ -64,7 +64,7 @@ class Pull:
     fetched early for runtimes (`mirror.transfers.early`), unless this node `holds` them, or the client may not have
     them: `check` raises what it would hear. For other clients `expect` is told of them. `relayed` asks members through
     whom a registry's object came who gave it, and whether all of them said. `in_step` says which large layers to take
-    before the runtime asks.
+    before the runtime asks. `audit` starts to verify the suspect holders of a blob that is in doubt.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class Pull:
         holds: Callable[[Digest], bool] = lambda _digest: True,
         check: Callable[[Request], Coroutine[Any, Any, None]] | None = None,
         in_step: InStep | None = None,
+        audit: Callable[[Request], None] = lambda _request: None,
     ) -> None:
         self._store = store
         self._peers = peers
@@ -92,6 +93,7 @@ class Pull:
         self._transfers = transfers
         self._quarantine = quarantine
         self._relayed_by = relayed
+        self._audit = audit
         self._asking: dict[Digest, asyncio.Task[tuple[set[str], bool]]] = {}
         self._verify_all = verify_all
         self._sizes = ExpectedSizes(self._expect)
@@ -158,6 +160,7 @@ class Pull:
             request = replace(request, past_mirrors=True)  # which may have the same wrong bytes still
         if doubted:
             await self._ask_relays(request)
+            self._audit(request)
             content = await self._in_doubt(request)
         elif self._verify_all:
             content = await self._verified(request)
@@ -321,7 +324,7 @@ class _Delivery(ObservedBody):
         self._quarantine = quarantine
         self._verified = verified
         self._open = True
-        quarantine.gives(content.descriptor.digest, (content.givers, content.relays))
+        quarantine.gives(content.descriptor.digest, (content.givers, content.relays), partial=content.partial)
 
     async def aclose(self) -> None:
         """Release the source."""
@@ -332,6 +335,7 @@ class _Delivery(ObservedBody):
                 (content.givers, content.relays),
                 to_end=content.positions.start + self.taken == content.descriptor.size,
                 verified=self._verified,
+                partial=content.partial,
             )
         self._open = False
         await super().aclose()

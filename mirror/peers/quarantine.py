@@ -1,25 +1,20 @@
-"""Who gave wrong bytes? The agent watches what becomes of the large objects that it delivers.
+"""Which sources served wrong bytes. Only a wrong hash excludes a source.
 
-An object above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits. So one that was
-delivered whole, was not committed within `COMMIT_S` while the runtime was at work, and is asked for again, makes those
-who gave it *suspect* for that digest. They are left out when it is asked for again, and what comes then is hashed on
-its way. Is it right, and committed, then the suspect is to blame, if there is just one. Bytes that were hashed and
-are wrong blame their giver at once.
+A blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits. If the runtime downloads
+a whole blob, does not commit it and asks for it again, the bytes may have been wrong. The disk may also have been full,
+or the user may have cancelled the pull. So the blob is only *in doubt*:
 
-A runtime that gives up for reasons of its own (its user cancels the pull) after the last byte went to the kernel looks
-the same from here: it does not commit, and begins anew. If it asks again within `SUSPECT_S`, and commits, an innocent
-giver is left out for that one digest for `BLAME_S`. Nothing that can be seen tells the two apart: containerd keeps what
-it has in either case, and parts asked for from further on are no sign either, since parallel ranges begin there. It
-takes a cancellation within the moments that the last megabytes lie in the buffers of the connection, and costs no pull.
+- Its next deliveries are hashed.
+- Its origins are *suspects*. They are used after all other sources, so that wrong bytes fail one pull and not two.
+- `mirror.peers.audit` hashes each suspect's copy, and then clears the suspect or blames it.
 
-Of clients that keep images elsewhere than in this node's store (podman and its kin) nothing is seen, so they make
-nobody suspect; they verify what they get as well.
+A delivery starts with a request for the whole blob. Ranges can complete one, as when a runtime resumes or downloads in
+parallel, but a client that reads only ranges makes no delivery. Neither do clients that keep their images outside this
+node's store, such as podman.
 
-Blame means quarantine: `BLAME_S` for the digest, and for everything after `DIGESTS_MAX` digests within that time.
-Only origins are blamed (a complete holder, or the registry), never a *relay* in between that passed bytes on. Relays
-name them when they begin to give, and may go on from others, or through others, afterwards: so before the object is
-fetched anew, all of them are asked who gave it. They are in the same case, and remember. Does one of them not say, then
-nobody is to blame.
+A *blamed* source is not asked for that digest for `BLAME_S`, nor for any digest once it has `DIGESTS_MAX` wrong ones.
+Only origins (a complete holder, or the registry) are blamed, never a *relay* that passed the bytes on. A relay may have
+switched sources after it named its origins, so the relays are asked for them again before the retry.
 
 Time is an argument of the constructor; nothing here does I/O but log.
 """
@@ -71,7 +66,7 @@ class Given(NamedTuple):
 
 
 class TrustedIndex:
-    """An index without the holders that are in doubt."""
+    """An index without the holders that are suspect or blamed."""
 
     def __init__(self, index: Index, quarantine: Quarantine) -> None:
         self._index = index
@@ -83,6 +78,10 @@ class TrustedIndex:
         """The visible holders of a digest that may be asked for it."""
         return self._quarantine.trusted(digest, self._index.holders(digest))
 
+    def suspects(self, digest: Digest) -> Sequence[Holder]:
+        """The visible holders of a digest that are suspect, but not blamed."""
+        return self._quarantine.suspects(digest, self._index.holders(digest))
+
     def may_give(self, name: str, digest: Digest) -> bool:
         """Whether a member may be asked for a digest, holder or not."""
         member = self.member(name)
@@ -91,29 +90,32 @@ class TrustedIndex:
 
 @dataclass(slots=True)
 class _Case:
-    """What became of one digest: who gave a part of the last delivery, and who is suspect since an earlier one.
+    """The last delivery of one digest, and the suspects of earlier ones.
 
-    `lists` has the givers and the relays of each answer, and may grow after its end: others may read on what this node
-    fetches. `relays` passed on what the suspects gave. Those `to_ask` are to say who that was; until all of them did,
-    this node is `unsure` that the suspects are all.
+    `lists` has the origins and relays of each response, and may grow after it has ended: other nodes may still
+    read the transfer. `relays` passed on the suspects' bytes, and those in `to_ask` have not been asked for their
+    origins yet. The `cleared` holders were audited and have the right bytes.
 
-    It was delivered once its end was, and not before the last part was: a runtime that fetches parallel ranges may get
-    the end first.
+    A delivery is complete when the `whole` blob was requested, its end was sent, and the last response has ended: a
+    runtime that downloads ranges in parallel may get the end first.
     """
 
     begun_at: float
     lists: list[Lists] = field(default_factory=list)
+    whole: bool = False
     delivered_at: float | None = None
     verified: bool = True
     committed: bool = False
+    in_doubt: bool = False
     suspects: set[str] = field(default_factory=set)
+    cleared: set[str] = field(default_factory=set)
     relays: set[str] = field(default_factory=set)
     to_ask: set[str] = field(default_factory=set)
-    unsure: bool = False
 
     def begin(self) -> None:
         """Another delivery begins."""
         self.lists = []
+        self.whole = False
         self.delivered_at = None
         self.verified = True
 
@@ -123,11 +125,12 @@ class _Case:
         return Given(frozenset(givers), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
 
     def suspect(self, given: Given) -> None:
-        """These gave wrong bytes, or some of them did."""
-        self.suspects |= given.givers
+        """Some of these may have served wrong bytes."""
+        self.in_doubt = True
+        self.suspects |= given.givers - self.cleared
         self.relays |= given.relays
         if given.relays:
-            self.to_ask, self.unsure = set(self.relays), True
+            self.to_ask = set(self.relays)
 
 
 class Quarantine:
@@ -142,45 +145,46 @@ class Quarantine:
         self._cases: OrderedDict[Digest, _Case] = OrderedDict()
         self._blamed: dict[str, dict[Digest, float]] = {}
 
-    def gives(self, digest: Digest, lists: Lists) -> None:
-        """The runtime begins to be given an object, or a part of it. The lists may grow afterwards."""
+    def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
+        """A response to the runtime starts: the whole blob, or a `partial` range. The lists may grow afterwards."""
         case = self._known(digest) or self._new(digest)
+        case.whole |= not partial
         if not any(each[0] is lists[0] for each in case.lists):
             case.lists.append(lists)
         if len(case.lists) > LISTS_MAX:
             oldest, second = case.lists[:2]
             case.lists[:2] = [([*{*oldest[0], *second[0]}], [*{*oldest[1], *second[1]}])]
 
-    def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool) -> None:
+    def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool, partial: bool = False) -> None:
         """The runtime was given an object, or a part of it. A part adds to what was given before."""
-        self.gives(digest, lists)
+        self.gives(digest, lists, partial=partial)
         case = self._cases[digest]
         case.verified &= verified
-        if to_end or case.delivered_at is not None:
+        if (to_end and case.whole) or case.delivered_at is not None:
             case.delivered_at = self._clock()
         if case.committed:  # it was told before this
             self.committed(digest)
 
     def doubted(self, digest: Digest, *, from_start: bool) -> bool:
-        """An object that the store does not have is asked for: is it to be fetched from elsewhere and hashed?"""
+        """The runtime requests a blob that the store lacks. Returns whether to hash it."""
         case = self._known(digest)
         if case is None:
             return False
         if case.delivered_at is not None and case.delivered_at > self._clock() - COMMIT_S:
-            return bool(case.suspects)  # it may be committed yet
+            return case.in_doubt  # it may be committed yet
         uncommitted = case.delivered_at is not None and self._answered_at(case.delivered_at)
         if uncommitted and not case.verified:
             given = case.given()
             case.suspect(given)
             self._observer.suspected()
             log.warning(
-                "%s was delivered whole by %s, but not committed: this try comes from elsewhere and is hashed",
+                "%s came from %s, and the runtime did not commit it (a full disk, or wrong bytes?); hashing the retry",
                 digest,
                 ", ".join(sorted(given.givers)),
             )
         if uncommitted or from_start:
             case.begin()
-        return bool(case.suspects)
+        return case.in_doubt
 
     def given(self, digest: Digest) -> Given:
         """Who gave this node what may be wrong, as far as it knows: those to blame, the suspects, or all."""
@@ -199,12 +203,19 @@ class Quarantine:
         relays, case.to_ask = case.to_ask, set()
         return relays
 
-    def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool) -> None:
-        """Who gave it, as the relays say that were asked and those that they named; `all_said`: not one is silent."""
+    def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool = True) -> None:
+        """The relays named these origins. `all_said` is ignored: an audit decides who is to blame."""
         case = self._known(digest)
         if case is not None:
-            case.suspects.update(givers)
-            case.unsure = not all_said
+            case.suspects |= set(givers) - case.cleared
+
+    def clear(self, digest: Digest, name: str) -> None:
+        """A suspect's copy has the right hash."""
+        log.info("the copy of %s on %s is correct", digest, name)
+        case = self._known(digest)
+        if case is not None:
+            case.suspects.discard(name)
+            case.cleared.add(name)
 
     def heard(self, event: StoreEvent) -> None:
         """Something happened in the runtime's store."""
@@ -216,23 +227,23 @@ class Quarantine:
             self._cases.pop(event.digest, None)
 
     def committed(self, digest: Digest) -> None:
-        """The runtime's store has the object: whoever gave it last gave the right bytes."""
+        """The runtime's store has the blob, so its last delivery was correct."""
         case = self._known(digest)
         if case is None:
             return
         if case.delivered_at is None:
             case.committed = True
-            return
-        del self._cases[digest]
-        if case.verified and not case.unsure:
-            self.blame(digest, case.suspects)
+        else:
+            del self._cases[digest]
 
     def blame(self, digest: Digest, givers: Iterable[str], relays: Iterable[str] = ()) -> None:
-        """These gave an object whose bytes are wrong. Are there several, or relays, then all of them are suspect."""
+        """Bytes from these origins have the wrong hash. With several origins, or relays, all are only suspects."""
         names, given = sorted(set(givers)), Given(frozenset(givers), frozenset(relays))
         if len(names) > 1 or given.relays:
-            (self._known(digest) or self._new(digest)).suspect(given)
-        elif names:
+            case = self._known(digest) or self._new(digest)
+            case.cleared.clear()
+            case.suspect(given)
+        elif names and digest not in self._still_blamed(names[0]):
             self._observer.blamed()
             log.error(
                 "%s gave wrong bytes for %s, and is not asked for it for %.0f s; if it does so again, look at its disk",
@@ -240,7 +251,6 @@ class Quarantine:
                 digest,
                 BLAME_S,
             )
-            self._still_blamed(names[0])
             self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
 
     def blames_upstream(self, digest: Digest) -> bool:
@@ -252,6 +262,12 @@ class Quarantine:
         case = self._known(digest)
         suspects = case.suspects if case else set[str]()
         return [each for each in holders if each.target.name not in suspects and self._may(each.target.name, digest)]
+
+    def suspects(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
+        """The holders that are suspect for the digest, but not blamed."""
+        case = self._known(digest)
+        suspects = case.suspects if case else set[str]()
+        return [each for each in holders if each.target.name in suspects and self._may(each.target.name, digest)]
 
     def _may(self, name: str, digest: Digest) -> bool:
         blamed = self._still_blamed(name)

@@ -18,7 +18,15 @@ from mirror.content.http_response import OPENED, read_head, read_length, read_me
 from mirror.content.source import Content, MemoryBody, ObservedBody, read_all, read_chunks
 from mirror.content.trace import What
 from mirror.content.verification import open_verified
-from mirror.errors import CorruptError, FullError, NotFoundError, NotYetError, SourceError, UnavailableError
+from mirror.errors import (
+    CorruptError,
+    FullError,
+    NotFoundError,
+    NotYetError,
+    RefusedError,
+    SourceError,
+    UnavailableError,
+)
 from mirror.oci import Descriptor, Digest, Kind
 from mirror.peers.client import PeerClient, PeerResponse
 from mirror.peers.connection import CONNECT_S, UnreachableError
@@ -117,8 +125,8 @@ class Peers:
         await self.paths.aclose()
         await self._client.aclose()
 
-    async def resolve(self, request: Request) -> Descriptor:
-        """Ask holders in turn what the digest is."""
+    async def resolve(self, request: Request, holders: Sequence[Holder] = ()) -> Descriptor:
+        """Ask these holders in turn what the digest is; by default those in the index."""
 
         async def describe(holder: Holder) -> Descriptor:
             answer = await self._ask("HEAD", holder, request)
@@ -127,15 +135,17 @@ class Peers:
             finally:
                 await answer.aclose()
 
-        return await self._in_turn(self._holders(request), request, Search(), describe, TRIES_MAX, hedges=True)
+        return await self._in_turn(
+            holders or self._holders(request), request, Search(), describe, TRIES_MAX, hedges=True
+        )
 
-    async def open(self, request: Request) -> Content:
-        """Open the digest at the first holder that gives it; small objects come back verified."""
+    async def open(self, request: Request, holders: Sequence[Holder] = ()) -> Content:
+        """Open the digest at one of these holders, by default those in the index. Small objects come back verified."""
 
         def ask(holder: Holder) -> Awaitable[Content]:
-            return self._open_at(holder, request)
+            return self.open_at(holder, request)
 
-        return await self._in_turn(self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
+        return await self._in_turn(holders or self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
 
     async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
         """Open the digest at one of these, or at one of those to whom they give it; what was found is in `search`.
@@ -148,7 +158,7 @@ class Peers:
         began = clock()
 
         def ask(holder: Holder) -> Awaitable[Content]:
-            return self._open_at(holder, request, search.waited_s + clock() - began)
+            return self.open_at(holder, request, search.waited_s + clock() - began)
 
         # What is verified first is here when it is answered, and would come twice, be it from another zone.
         hedges = request.hashes and request.kind is Kind.BLOB
@@ -307,7 +317,9 @@ class Peers:
         else:
             await self._client.knock(holder.url, connect_s)
 
-    async def _open_at(self, holder: Holder, request: Request, waited_s: float = 0.0) -> Content:
+    async def open_at(self, holder: Holder, request: Request, waited_s: float = 0.0) -> Content:
+        """Open the digest at exactly this peer. Raises `SourceError`."""
+
         async def open_part(part: Request) -> Content:
             answer = await self._ask("GET", holder, part, waited_s)
             try:
@@ -419,11 +431,17 @@ class Peers:
 
 
 class LastResort:
-    """The registries; and when one does not answer, the peers that could not be reached a moment ago."""
+    """The registries, and when they fail, the peers that were passed over: those that are down, then the `suspects`.
 
-    def __init__(self, upstream: Source, peers: Peers) -> None:
+    A blob that has suspects is in doubt, so the caller hashes it (`mirror.peers.quarantine`).
+    """
+
+    def __init__(
+        self, upstream: Source, peers: Peers, suspects: Callable[[Digest], Sequence[Holder]] = lambda _digest: ()
+    ) -> None:
         self._upstream = upstream
         self._peers = peers
+        self._suspects = suspects
 
     async def resolve(self, request: Request) -> Descriptor:
         """As the registry does."""
@@ -437,14 +455,22 @@ class LastResort:
         self,
         request: Request,
         ask_upstream: Callable[[Request], Awaitable[T]],
-        ask_peers: Callable[[Request], Awaitable[T]],
+        ask_peers: Callable[[Request, Sequence[Holder]], Awaitable[T]],
     ) -> T:
         try:
             return await ask_upstream(request)
-        except UnavailableError as error:
-            if isinstance(request.reference, Digest) and await self._peers.reopen(request):
+        except SourceError as error:
+            is_challenge = isinstance(error, RefusedError) and error.status == 401 and request.authorization is None
+            if is_challenge or not isinstance(request.reference, Digest):
+                raise
+            if isinstance(error, UnavailableError) and await self._peers.reopen(request):
                 with suppress(SourceError):
-                    return await ask_peers(request)
+                    return await ask_peers(request, ())
+            if suspects := [
+                each for each in self._suspects(request.digest) if each.target.name not in request.left_out
+            ]:
+                with suppress(SourceError):
+                    return await ask_peers(request, suspects)
             raise error
 
 

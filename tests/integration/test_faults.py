@@ -199,12 +199,12 @@ async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not
     asked = len(scene.peer.asked)
     await scene.nodes[0].pull(image.name)
     assert image.objects() <= scene.nodes[0].content()
-    assert len(scene.peer.asked) == asked
 
     async def blamed() -> bool:
         return await scene.agents[0].metric("skvaller_blamed_deliveries_total") == before + 1
 
     await eventually(blamed, VISIBLE_S)
+    assert len(scene.peer.asked) == asked + 1, "only the audit asks it again"
     assert f"bad gave wrong bytes for {large(image)}" in scene.agents[0].process.log()
 
 

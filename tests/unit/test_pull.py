@@ -404,7 +404,7 @@ async def deliver_wrong(stage: Stage) -> tuple[Request, Digest]:
     return BLOB.by_digest(digest), digest
 
 
-async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_settles_the_blame(
+async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_blames_nobody(
     relaying: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
@@ -416,8 +416,7 @@ async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_set
     assert (await read(content), content.origin) == (LARGE, "upstream")
     assert relaying.upstream.past_mirrors, "a cache may have the same wrong bytes"
     relaying.quarantine.heard(ContentAdded(digest))
-    assert relaying.quarantine.trusted(digest, [bad]) == []
-    assert relaying.quarantine.trusted(DIGEST, [bad]) == [bad], "one wrong digest is held against it for that digest"
+    assert relaying.quarantine.trusted(digest, [bad]) == [bad], "only a wrong hash excludes a holder"
 
 
 async def test_before_a_retry_the_relays_of_what_was_not_committed_are_asked_who_gave_it(

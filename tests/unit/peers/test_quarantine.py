@@ -114,15 +114,13 @@ def test_a_delivery_that_begins_anew_has_other_givers(scene: Scene) -> None:
     assert scene.names(ONE) == ["ann"]
 
 
-def test_a_retry_that_is_right_and_committed_puts_the_blame_on_the_suspect(scene: Scene) -> None:
+def test_a_retry_that_is_right_and_committed_is_no_evidence_against_the_suspect(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
     scene.deliver(ONE, "bob", verified=True)
     scene.heard(ContentAdded(ONE))
-    assert scene.names(ONE) == ["bob"]
-    assert scene.counted == ["suspected", "blamed"]
-    scene.now += BLAME_S + 1
     assert scene.names(ONE) == ["ann", "bob"]
+    assert scene.counted == ["suspected"]
 
 
 def test_a_commit_that_is_told_before_the_end_of_the_delivery_counts_as_well(scene: Scene) -> None:
@@ -130,8 +128,38 @@ def test_a_commit_that_is_told_before_the_end_of_the_delivery_counts_as_well(sce
     assert scene.retry(ONE)
     scene.heard(ContentAdded(ONE))
     scene.deliver(ONE, "bob", verified=True)
-    assert scene.counted == ["suspected", "blamed"]
     assert not scene.retry(ONE)
+
+
+def test_ranges_alone_are_no_delivery(scene: Scene) -> None:
+    scene.gave(ONE, (["ann"], []), to_end=True, verified=False, partial=True)
+    assert not scene.retry(ONE)
+    assert scene.counted == []
+
+
+def test_a_range_completes_a_delivery_that_started_with_the_whole_blob(scene: Scene) -> None:
+    scene.gives(ONE, (["ann"], []))
+    scene.gave(ONE, (["ann"], []), to_end=True, verified=False, partial=True)
+    assert scene.retry(ONE)
+
+
+def test_a_cleared_suspect_is_asked_again_and_the_blob_is_still_hashed(scene: Scene) -> None:
+    scene.deliver(ONE, "ann")
+    assert scene.retry(ONE)
+    assert scene.suspects(ONE, [ANN, BOB]) == [ANN]
+    scene.clear(ONE, "ann")
+    scene.told(ONE, ["ann"])
+    assert scene.retry(ONE)
+    assert (scene.names(ONE), scene.suspects(ONE, [ANN, BOB])) == (["ann", "bob"], [])
+
+
+def test_a_blamed_suspect_is_no_last_resort_and_is_counted_once(scene: Scene) -> None:
+    scene.deliver(ONE, "ann")
+    assert scene.retry(ONE)
+    scene.blame(ONE, ["ann"])
+    scene.blame(ONE, ["ann"])
+    assert (scene.names(ONE), scene.suspects(ONE, [ANN, BOB])) == (["bob"], [])
+    assert scene.counted == ["suspected", "blamed"]
 
 
 def test_a_retry_that_comes_from_the_registry_past_the_agent_blames_nobody(scene: Scene) -> None:
@@ -177,17 +205,12 @@ def test_one_who_gives_several_wrong_objects_is_asked_for_nothing_for_a_while(sc
     assert scene.names(TWO) == ["ann", "bob"]
 
 
-def test_relays_are_to_be_asked_once_who_gave_it_and_settle_who_is_to_blame(scene: Scene) -> None:
+def test_relays_are_to_be_asked_once_who_gave_it(scene: Scene) -> None:
     scene.deliver(ONE, "ann", relays=["rae", "roy"])
     assert scene.to_ask(ONE) == set(), "nothing is wrong with it"
     assert scene.retry(ONE)
     assert scene.to_ask(ONE) == {"rae", "roy"}
     assert scene.to_ask(ONE) == set()
-    scene.told(ONE, ["ann"], all_said=True)
-    scene.deliver(ONE, "bob", verified=True)
-    scene.heard(ContentAdded(ONE))
-    assert scene.names(ONE) == ["bob"]
-    assert scene.counted == ["suspected", "blamed"]
 
 
 def test_who_a_relay_went_on_from_is_suspect_as_well_and_then_nobody_is_to_blame(scene: Scene) -> None:
@@ -196,18 +219,6 @@ def test_who_a_relay_went_on_from_is_suspect_as_well_and_then_nobody_is_to_blame
     scene.told(ONE, ["ann", "bob"], all_said=True)
     assert scene.names(ONE) == []
     scene.deliver(ONE, "upstream", verified=True)
-    scene.heard(ContentAdded(ONE))
-    assert scene.counted == ["suspected"]
-
-
-@pytest.mark.parametrize("told", [False, True])
-def test_nobody_is_to_blame_while_a_relay_does_not_say_who_gave_it(scene: Scene, told: bool) -> None:
-    scene.deliver(ONE, "ann", relays=["rae", "roy"])
-    assert scene.retry(ONE)
-    if told:
-        scene.told(ONE, ["ann"], all_said=False)
-    assert scene.names(ONE) == ["bob"]
-    scene.deliver(ONE, "bob", verified=True)
     scene.heard(ContentAdded(ONE))
     assert scene.counted == ["suspected"]
 
@@ -235,6 +246,7 @@ def test_a_relay_says_who_gave_it_before_its_own_runtime_asks_again_and_after(sc
     scene.told(ONE, ["ann"], all_said=True)
     scene.deliver(ONE, "bob", verified=True)
     assert scene.given(ONE) == given
+    scene.blame(ONE, ["ann"])
     scene.heard(ContentAdded(ONE))
     assert scene.given(ONE) == Given(frozenset(["ann"])), "who is to blame is known"
     scene.now += BLAME_S + 1
