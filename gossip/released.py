@@ -96,6 +96,11 @@ PER_OWNER_MAX: Final = 0
 WHOLE_DELAY_S: Final = 0.0
 
 NAMES: Final[Mapping[str, str]] = {
+    "gossip.content.Content": "gossip.retired.Content",
+    "gossip.encounter.Encounters": "gossip.retired.Encounters",
+    "gossip.exchange.Exchange": "gossip.retired.Exchange",
+    "gossip.gaps.Gaps": "gossip.retired.Gaps",
+    "gossip.membership.Membership": "gossip.retired.Membership",
     "gossip.content.WHOLE_DELAY_S": "gossip.released.WHOLE_DELAY_S",
     "gossip.gaps.BYTES_MAX": "gossip.released.BYTES_MAX",
     "gossip.gaps.PER_OWNER_MAX": "gossip.released.PER_OWNER_MAX",

@@ -332,18 +332,22 @@ async def create_servers(
     store: Store,
     node: Node,
     cluster: Cluster,
-    quarantine: Quarantine,
+    quarantine: Quarantine | None = None,
     secret: ClusterSecret | None,
     stopping: Callable[[], bool],
-    joining: Joining,
-    refusals: Refusals,
+    joining: Joining | None = None,
+    refusals: Refusals | None = None,
+    suspicion: Quarantine | None = None,
     later: list[Callable[[], Coroutine[Any, Any, None]]] | None = None,
 ) -> list[HttpServer]:
     """The ports for this node's clients, which answer from everywhere, and the one for peers, from this node alone.
 
     And the live page for other machines, if it has a token. What is to be done while the ports answer, until it is
-    cancelled, is put into `later`.
+    cancelled, is put into `later`. `suspicion` is the former name of `quarantine`.
     """
+    quarantine = quarantine or suspicion
+    assert quarantine is not None, "a quarantine is required"
+    joining, refusals = joining or Joining(node, lambda: settings.seeds, secret), refusals or Refusals()
     agent = Agent(live, settings, metrics, store, node, cluster, quarantine, secret, stopping, joining, refusals)
     sources = await create_sources(stack, agent)
     automatic = create_automatic(agent, sources)

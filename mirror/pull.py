@@ -75,7 +75,8 @@ class Pull:
         herd: Herd,
         *,
         transfers: Transfers,
-        quarantine: Quarantine,
+        quarantine: Quarantine | None = None,
+        suspicion: Quarantine | None = None,  # the former name of `quarantine`
         relayed: Callable[[str, Digest, set[str]], Coroutine[Any, Any, tuple[set[str], bool]]],
         verify_all: bool = False,
         expect: Callable[[Request, Iterable[Digest]], None] = lambda _request, _digests: None,
@@ -84,6 +85,8 @@ class Pull:
         in_step: InStep | None = None,
         audit: Callable[[Request], None] = lambda _request: None,
     ) -> None:
+        quarantine = quarantine or suspicion
+        assert quarantine is not None, "a quarantine is required"
         self._store = store
         self._peers = peers
         self._upstream = upstream

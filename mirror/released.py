@@ -106,9 +106,21 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.window": "mirror.transfers.spool_window",
     "mirror.zero_copy": "mirror.server.zero_copy",
 }
+_ADAPTED: Final = (
+    "mirror.authorization.Attesting",
+    "mirror.intake.splice",
+    "mirror.intake.write_all",
+    "mirror.live.LiveObserver",
+    "mirror.local_api.answer_node",
+    "mirror.metered.Metered",
+    "mirror.metrics.Metrics",
+    "mirror.sizes.Sized",
+    "mirror.suspicion.SuspicionObserver",
+    "mirror.upstream.Upstream",
+)
 NAMES: Final[Mapping[str, str]] = {
+    **{name: f"mirror.retired.first_release.{name.rpartition('.')[2]}" for name in _ADAPTED},
     "mirror.belonging.Belonging": "mirror.access.provenance.Provenance",
-    "mirror.authorization.Attesting": "mirror.upstream.source.Attesting",
     "mirror.bootstrap.Asked": "mirror.seeds.asked.Asked",
     "mirror.bootstrap.LeaseSeed": "mirror.seeds.lease_seed.LeaseSeed",
     **{f"mirror.bootstrap.{name}": f"mirror.seeds.page.{name}" for name in ("PAGE_BYTES_MAX", "PAGE_S_MAX", "Page")},
@@ -131,9 +143,7 @@ NAMES: Final[Mapping[str, str]] = {
         for name in ("CLIENT_ERRORS", "ResponseBody", "SILENCE_S", "open_response", "read_body", "timeout")
     },
     "mirror.hosts_toml.Made": "mirror.runtimes.hosts_toml.Created",
-    "mirror.live.LiveObserver": "mirror.observability.metrics.LiveObserver",
-    "mirror.metered.AllRegistries": "mirror.upstream.source.Attesting",
-    "mirror.metered.Metered": "mirror.upstream.source.Upstream",
+    "mirror.metered.AllRegistries": "mirror.retired.first_release.Attesting",
     "mirror.metrics.SuspicionObserver": "mirror.observability.metrics.QuarantineObserver",
     "mirror.page_door.TokenDoor": "mirror.page.token.TokenMiddleware",
     "mirror.peer_client.Answer": "mirror.peers.client.PeerResponse",
@@ -144,7 +154,6 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.registry.request.READ": "mirror.retired.at_hand.READ",
     "mirror.request_limits.ConnectionObserver": "mirror.server.request_limits.RefusalObserver",
     **{f"mirror.server.zero_copy.{name}": f"mirror.retired.at_hand.{name}" for name in ("FindAnswer", "ReadyAnswer")},
-    "mirror.sizes.Sized": "mirror.content.expected_sizes.ExpectedSizes",
     **{
         f"mirror.stores.containerd.client.{name}": f"mirror.stores.containerd.connection.{name}"
         for name in ("Absence", "RETRY_S_MAX", "RETRY_S_MIN")
@@ -154,7 +163,6 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.stores.containerd.names.difference": "mirror.stores.tags.changes",
     "mirror.suspicion.Index": "mirror.cluster.members.Index",
     "mirror.suspicion.Suspicion": "mirror.peers.quarantine.Quarantine",
-    "mirror.suspicion.SuspicionObserver": "mirror.observability.metrics.QuarantineObserver",
     "mirror.trail.Answer": "mirror.content.trace.ResponseRecord",
     "mirror.trail.ID_HEADER": "mirror.peers.headers.ID_HEADER",
     "mirror.trail.MEMBER_CHARACTERS_MAX": "mirror.peers.headers.MEMBER_CHARACTERS_MAX",

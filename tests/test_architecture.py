@@ -16,7 +16,7 @@ MIRROR = """
     access pull herd registry peers transfers cluster observability stores server upstream http1 content swarm oci
     errors error_words ticks tls version released
 """
-GOSSIP = "planning simulation simulated_network node network protocol wire state"
+GOSSIP = "retired planning simulation simulated_network node network protocol wire state"
 ORDER = {"mirror": MIRROR.split(), "gossip": GOSSIP.split()}
 """A package or module imports only what stands behind it here, type annotations included."""
 INTERFACE = {"config", "counters", "errors", "released", "secret"}

@@ -147,8 +147,9 @@ class Agent:
         self._log = directory / f"{name}.log"
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(self, *, seeds: str, registry_url: str) -> None:
+    async def start(self, *, seeds: str, registry_url: str, secret_file: Path | None = None) -> None:
         """Start the process; `ready` waits until it answers."""
+        self.secret_file = secret_file or self.secret_file
         settings = {
             "name": self.name,
             "zone": self.zone,

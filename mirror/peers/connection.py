@@ -102,7 +102,7 @@ def read_place(url: str) -> Place:
 
 
 async def connect(
-    place: Place, tls: ssl.SSLContext | None, within_s: float, timeout: Timeout = asyncio.timeout
+    place: Place, tls: ssl.SSLContext | None, within_s: float = CONNECT_S, timeout: Timeout = asyncio.timeout
 ) -> Connection:
     """Connect. Raises `UnavailableError`."""
     scheme, address, port = place

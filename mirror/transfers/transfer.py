@@ -534,7 +534,7 @@ class TransferBody(_ReaderBody):
     One that `gathers` has nobody behind it: after the first bytes it gets many at a time, and the last ones at once.
     """
 
-    def __init__(self, transfer: Transfer, positions: range, *, gathers: bool) -> None:
+    def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
         super().__init__(transfer, positions)
         self._start = positions.start
         self.gathers = gathers

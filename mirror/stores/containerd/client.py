@@ -294,6 +294,10 @@ class Containerd:
                 yield envelope
         raise UnavailableError("containerd ended the stream of events")
 
+    def image_events(self, namespaces: Sequence[str]) -> AsyncGenerator[Envelope, None]:
+        """The `events` of image records."""
+        return self.events("images", namespaces)
+
 
 @asynccontextmanager
 async def connect(socket: Path) -> AsyncGenerator[Containerd, None]:
