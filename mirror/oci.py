@@ -165,7 +165,16 @@ def parse_image_name(text: str) -> tuple[Repository, Reference]:
     """Read an image's name as people write it: `nginx` is `docker.io/library/nginx:latest`. A digest outranks a tag.
 
     The first component is a registry when it has a dot or a colon or is `localhost`, as everywhere since Docker.
+    A byte order mark and a carriage return, which `$(cat FILE)` leaves around a name, are ignored.
     """
+    text = text.removeprefix("\ufeff").removesuffix("\r")
+    try:
+        return _split_image_name(text)
+    except InvalidReferenceError as error:
+        raise type(error)(f"{text[:100]!r} is not an image name: {error}") from error
+
+
+def _split_image_name(text: str) -> tuple[Repository, Reference]:
     name, at, digest = text.partition("@")
     tag = "latest"
     if ":" in name.rpartition("/")[2]:

@@ -28,7 +28,7 @@ from mirror.settings.settings import ENVIRONMENT_PREFIX
 from mirror.stores.oci_layout import OciLayout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Sequence
     from typing import Self
 
     from starlette.types import ASGIApp, Receive, Scope, Send
@@ -241,7 +241,7 @@ async def running_agents(
             await agent.start(seeds=seeds, registry_url=registry_url)
             seeds = seeds or f"{LOOPBACK}:{agent.router_port}"
         others = len(agents) - 1
-        await _until(agents, "skvaller_gossip_members_normal", lambda value: value >= others, START_TIMEOUT_S)
+        await _until(agents, "skvaller_gossip_members_normal", others, "find the other agents", START_TIMEOUT_S)
         yield agents
 
 
@@ -267,10 +267,11 @@ async def prefetch(asked: Agent, wanted: Agent) -> None:
 
 async def known_everywhere(agents: Sequence[Agent], pairs: int) -> None:
     """Wait until every agent knows of `pairs` (object or tag, holder) pairs. Raises `SceneError`."""
-    await _until(agents, "skvaller_gossip_pairs", lambda value: value >= pairs, SPREAD_TIMEOUT_S)
+    await _until(agents, "skvaller_gossip_pairs", pairs, "learn which nodes have the image", SPREAD_TIMEOUT_S)
 
 
-async def _until(agents: Sequence[Agent], name: str, enough: Callable[[float], bool], timeout_s: float) -> None:
+async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, timeout_s: float) -> None:
+    """Wait until the gauge `name` of every agent reaches `wanted`. `goal` says in words what that means."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout_s)) as session:
         for agent in agents:
             value: float | None = None
@@ -278,12 +279,13 @@ async def _until(agents: Sequence[Agent], name: str, enough: Callable[[float], b
                 async with asyncio.timeout(timeout_s):
                     while True:
                         value = await agent.gauge(session, name)
-                        if value is not None and enough(value):
+                        if value is not None and value >= wanted:
                             break
                         await asyncio.sleep(POLL_INTERVAL_S)
             except TimeoutError:
+                what = "answer" if value is None else goal
                 raise SceneError(
-                    f"{agent.name}: {name} is {value} after {timeout_s:.0f} s:\n{agent.log_end()}"
+                    f"{agent.name} did not {what} within {timeout_s:.0f} s. Its log ends with:\n{agent.log_end()}"
                 ) from None
 
 

@@ -55,6 +55,6 @@ class LeaseSeed:
 def _addresses(holder: str) -> Sequence[str]:
     """The holder, if it is an agent's address: anybody who may write the Lease can write anything."""
     try:
-        return read_addresses(holder)
+        return tuple(seed for seed in read_addresses(holder) if seed == holder)  # agents always write their port
     except ValueError:
         return ()

@@ -6,18 +6,24 @@ Each `read_...` takes a text and returns a value, or raises ValueError that says
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import MISSING, dataclass, field
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.oci import InvalidReferenceError, image_name
+from mirror.settings.plain_text import plain_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 IMAGES_MAX: Final = 100
 """How many images can be named in one setting."""
+ROUTER_PORT: Final = 29993
+"""The default port for gossip requests, and so that of a seed without a port."""
+QUOTED_CHARACTERS_MAX: Final = 100
+_HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
 
 
 def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSING, factory: Any = MISSING) -> Any:
@@ -31,6 +37,11 @@ def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSIN
 def words(text: str) -> tuple[str, ...]:
     """A list: separated by commas or white space."""
     return tuple(part for part in re.split(r"[,\s]+", text) if part)
+
+
+def quoted(text: str) -> str:
+    """A refused value for an error message, shortened so that the reason stays visible."""
+    return repr(text[:QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > QUOTED_CHARACTERS_MAX)
 
 
 def read_text(text: str) -> str:
@@ -60,6 +71,19 @@ def read_address(text: str) -> str:
         raise ValueError("an IPv4 or IPv6 address, such as 10.0.0.7 or ::1") from None
 
 
+def read_seed(text: str) -> str:
+    """Another agent as `host:port`. The text may leave out the default port."""
+    with suppress(ValueError):
+        return f"[{IPv6Address(text[1:-1] if text.startswith('[') and text.endswith(']') else text)}]:{ROUTER_PORT}"
+    if _HOST_NAME.fullmatch(text):
+        return f"{text}:{ROUTER_PORT}"
+    host, _, port = text.rpartition(":")
+    if not host or len(host) > 253 or (":" in host and not (host.startswith("[") and host.endswith("]"))):
+        raise ValueError(f"host or host:port of other agents, such as 10.0.0.7 or [::1]:29993, but not {quoted(text)}")
+    read_port(port)
+    return text
+
+
 def read_loopback(text: str) -> str:
     """An IP address of this machine alone."""
     address = read_address(text)
@@ -79,10 +103,11 @@ def read_seconds(text: str) -> float:
     return value
 
 
-SIZE: Final = r"^([0-9]{1,15})\s*(|[KMGT]i?)B?$"
+SIZE: Final = r"^([0-9]{1,15}(?:\.[0-9]{1,9})?)\s*(|k|[KMGT]i?)B?$"
 _FLAGS: Final = {"true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
 _UNITS: Final = {
     "": 1,
+    "k": 10**3,
     "K": 10**3,
     "M": 10**6,
     "G": 10**9,
@@ -97,9 +122,10 @@ _UNITS: Final = {
 def read_size(text: str) -> int:
     """A number of bytes, with or without a unit."""
     match = re.fullmatch(SIZE, text)
-    if match is None:
-        raise ValueError("a number of bytes, such as 500000000, 10G or 10Gi")
-    return int(match[1]) * _UNITS[match[2]]
+    whole, _, fraction = match[1].partition(".") if match else ("", "", "")
+    if match is None or (fraction.strip("0") and not match[2]):  # `1.5` has probably lost its unit
+        raise ValueError("a number of bytes, such as 500000000, 1.5G or 10Gi")
+    return int(whole + fraction) * _UNITS[match[2]] // int("1" + "0" * len(fraction))
 
 
 def read_flag(text: str) -> bool:
@@ -136,7 +162,7 @@ def _read_up_to_100(text: str, what: str) -> int:
 def read_images(text: str) -> tuple[str, ...]:
     """Names of images, each once and in full."""
     try:
-        names = tuple(dict.fromkeys(map(image_name, words(text))))
+        names = tuple(dict.fromkeys(map(image_name, words(plain_text(text)))))
     except InvalidReferenceError as error:
         raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({error})") from error
     if len(names) > IMAGES_MAX:

@@ -18,8 +18,10 @@ from mirror.error_words import in_words
 from mirror.peers.headers import SLOTS
 from mirror.peers.tls import TlsFiles
 from mirror.settings.options import (
+    ROUTER_PORT,
     Choice,
     option,
+    quoted,
     read_address,
     read_copies,
     read_count,
@@ -31,10 +33,12 @@ from mirror.settings.options import (
     read_percent,
     read_port,
     read_seconds,
+    read_seed,
     read_size,
     read_text,
     words,
 )
+from mirror.settings.plain_text import plain_text
 from mirror.settings.registry_ports import RegistryPort, read_registry_ports
 from mirror.settings.registry_table import (
     RegistrySettings,
@@ -69,23 +73,17 @@ class SettingsError(Exception):
 
 
 def read_addresses(text: str) -> tuple[str, ...]:
-    """A list of `host:port`, separated by commas or white space. Raises ValueError saying what is allowed."""
-    for address in words(text):
-        host, colon, port = address.rpartition(":")
-        if not colon or not host or len(host) > 253 or (":" in host and not host.startswith("[")):
-            raise ValueError("host:port of other agents' gossip router ports, such as 10.0.0.7:29993 or [::1]:29993")
-        read_port(port)
-    return words(text)
+    """A list of seeds as `host:port`, separated by commas or white space. Raises ValueError saying what is allowed."""
+    return tuple(map(read_seed, words(text)))
 
 
 def _seeds(text: str) -> tuple[str, ...]:
-    for seed in words(text):
-        if seed.startswith(LEASE_SEED):
-            if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", seed.removeprefix(LEASE_SEED)):
-                raise ValueError("lease:NAME with the name of a Lease in this pod's namespace")
-        elif not seed.startswith(PAGE_SEEDS):
-            read_addresses(seed)
-    return words(text)
+    seeds = words(plain_text(text))
+    for seed in seeds:
+        name = seed.removeprefix(LEASE_SEED)
+        if name != seed and not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name):
+            raise ValueError("lease:NAME with the name of a Lease in this pod's namespace")
+    return tuple(seed if seed.startswith((LEASE_SEED, *PAGE_SEEDS)) else read_seed(seed) for seed in seeds)
 
 
 def _both_kinds(text: str) -> str:
@@ -133,7 +131,7 @@ class Settings:
     peer_port: int = option(read_port, "The port from which other nodes get content.", default=29991)
     publish_port: int = option(read_port, "The port on which this node publishes gossip.", default=29992)
     router_port: int = option(
-        read_port, "The port on which this node answers gossip requests; seeds name this one.", default=29993
+        read_port, "The port on which this node answers gossip requests; seeds name this one.", default=ROUTER_PORT
     )
     metrics_port: int = option(read_port, "The port of /metrics, on address.", default=29994)
     page_token_file: Path | None = option(
@@ -166,9 +164,9 @@ class Settings:
 
     seeds: tuple[str, ...] = option(
         _seeds,
-        "Agents through which this one joins the cluster, separated by commas: host:port (the router_port), where a "
-        "host name is looked up at each attempt and may have several addresses; the URL of a page that lists such; "
-        "lease:NAME for the holder of a Lease in this pod's namespace.",
+        "Agents through which this one joins the cluster, separated by commas: host, or host:port if its "
+        "router_port is not 29993, where a host name is looked up at each attempt and may have several addresses; "
+        "the URL of a page that lists such; lease:NAME for the holder of a Lease in this pod's namespace.",
         default=(),
     )
     secret_file: Path | None = option(
@@ -418,7 +416,7 @@ def _parse(setting: Field[Any], text: str, where: str) -> Any:
     try:
         return setting.metadata["parse"](text)
     except ValueError as error:
-        raise SettingsError(f"{where}: {text!r} is not allowed; it takes {error}") from error
+        raise SettingsError(f"{where}: {quoted(text)} is not allowed; it takes {error}") from error
 
 
 def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[str, Any]], dict[str, tuple[str, str]]]:
@@ -442,6 +440,11 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
             try:
                 read_tables(value)
             except TableError as error:
+                if len(error.keys) == 2 and error.keys[1] in known:
+                    raise SettingsError(
+                        f"{_place(file, text, (name, *error.keys))} is not a rule for a registry: "
+                        f"move {error.keys[1]} above the first [table] of the file"
+                    ) from error
                 raise SettingsError(f"{_place(file, text, (name, *error.keys))} takes {error}") from error
             tables = value
         elif isinstance(value, list):

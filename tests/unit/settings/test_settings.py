@@ -52,7 +52,7 @@ def test_lists_and_registries_are_read_alike_from_everywhere(tmp_path: Path) -> 
         ("client_port", "http", "1 to 65535"),
         ("client_address", "10.0.0.1", "loopback"),
         ("address", "node-1", "IPv4 or IPv6"),
-        ("seeds", "10.0.0.1", "host:port"),
+        ("seeds", "29993", "host:port"),
         ("seeds", "::1:29993", "host:port"),
         ("store", "docker", "auto, oci-layout, containerd"),
         ("layout_bytes_max", "ten", "10Gi"),
