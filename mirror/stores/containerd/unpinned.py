@@ -1,8 +1,8 @@
-"""While nothing is pinned: what an earlier run pinned is released, and the operator is told if layers are lost.
+"""While nothing is pinned: releases what an earlier run pinned, and warns once if containerd discards layers.
 
-Layers that vanish soon after they came, while the manifest that names them stays, were thrown away on purpose: a
-failed pull or a removed image takes its manifest along. This node can then serve no image whole, which nothing
-else would show. It is said once, since it is a fact of containerd's configuration (`discard_unpacked_layers`).
+With `discard_unpacked_layers` this node cannot serve any complete image, and nothing else would show that. The sign is
+a layer that vanishes soon after it arrived while its manifest stays. Failed and repeated pulls can look the same, so
+the manifest's labels decide: containerd keeps a layer by a label that refers to it, and omits the label to discard it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections import OrderedDict
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.errors import SourceError, UnavailableError
@@ -42,6 +43,7 @@ VANISHED_MAX: Final = 1000
 """How many vanished objects are remembered until they are looked at; more would say nothing new."""
 
 _MANIFESTS: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
+_CONFIG_LABEL: Final = "containerd.io/gc.ref.content.config"
 _log = logging.getLogger(__name__)
 
 
@@ -82,12 +84,11 @@ class Unpinned:
             await asyncio.sleep(SETTLE_S)
             self._woken.clear()
             vanished, self._vanished = self._vanished, set()
-            if not told and await self._belong_to_an_image(vanished):
+            if not told and await self._were_discarded(vanished):
                 told = True
                 _log.warning(
-                    "containerd throws layers away once they are unpacked (discard_unpacked_layers), so this node "
-                    "cannot serve them to others; set containerd_pin_bytes_max to keep the newest, or have containerd "
-                    "keep all"
+                    "containerd discards layers after unpacking them (discard_unpacked_layers), so this node cannot "
+                    "serve them to others; turn that off, or set containerd_pin_bytes_max to keep the newest"
                 )
 
     async def _release(self) -> None:
@@ -102,13 +103,18 @@ class Unpinned:
                 self._absence.over()
                 return
 
-    async def _belong_to_an_image(self, vanished: set[Digest]) -> bool:
-        """Whether a manifest that came with them, and is still there, names any of the vanished objects."""
+    async def _were_discarded(self, vanished: set[Digest]) -> bool:
+        """Whether a recent manifest names a vanished layer, and containerd did not mean to keep that layer."""
         for digest in list(self._arrived):
-            try:
+            with suppress(SourceError):
                 data = await self._content.read(digest, MANIFEST_BYTES_MAX)
-            except SourceError:
-                continue
-            if any(str(gone).encode() in data for gone in vanished) and manifest_media_type(data) in _MANIFESTS:
-                return True
+                layers = {str(gone) for gone in vanished if str(gone).encode() in data}
+                if layers and manifest_media_type(data) in _MANIFESTS and await self._omits(digest, layers):
+                    return True
         return False
+
+    async def _omits(self, manifest: Digest, layers: set[str]) -> bool:
+        """Whether a manifest's labels refer to its config and to none of these layers. Raises `UnavailableError`."""
+        async with connect(self._socket) as containerd:
+            found = [await containerd.content_labels(namespace, manifest) for namespace in self._namespaces]
+        return any(_CONFIG_LABEL in labels and layers.isdisjoint(labels.values()) for labels in found)

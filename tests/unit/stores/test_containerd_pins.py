@@ -22,6 +22,7 @@ from mirror.oci import OCI_INDEX, Digest
 from mirror.settings.settings import load
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, unpinned
+from mirror.stores.containerd.api.content_pb2 import Info, InfoRequest, InfoResponse
 from mirror.stores.containerd.api.leases_pb2 import (
     AddResourceRequest,
     CreateRequest,
@@ -54,10 +55,11 @@ def _free_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Leases:
-    """A containerd that knows leases and nothing else. `held` is by namespace; `failing` calls go wrong first."""
+    """A containerd that knows only leases and `labels`. `held` is by namespace; `failing` calls go wrong first."""
 
     def __init__(self) -> None:
         self.held: dict[str, set[str]] = {}
+        self.labels = {"containerd.io/gc.ref.content.config": str(Digest.of(b"config"))}
         self.failing = 0
 
     @asynccontextmanager
@@ -69,6 +71,7 @@ class Leases:
             "AddResource": (self._add, AddResourceRequest),
             "DeleteResource": (self._remove, DeleteResourceRequest),
             "ListResources": (self._list, ListResourcesRequest),
+            "Info": (lambda *_: InfoResponse(info=Info(labels=self.labels)), InfoRequest),
         }
         handlers = {
             name: grpc.unary_unary_rpc_method_handler(
@@ -78,7 +81,10 @@ class Leases:
         }
         server = grpc.aio.server()
         server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler("containerd.services.leases.v1.Leases", handlers)]
+            [
+                grpc.method_handlers_generic_handler(f"containerd.services.{name}", handlers)
+                for name in ("leases.v1.Leases", "content.v1.Content")
+            ]
         )
         server.add_insecure_port(f"unix:{socket}")
         await server.start()
@@ -436,6 +442,21 @@ async def test_layers_that_vanish_with_their_manifest_are_no_reason_to_warn(
             await asyncio.sleep(0.02)  # a garbage collection deletes one file after the other
             remove(tmp_path, manifest)
             keeper.note([ContentRemoved(manifest)])
+            await asyncio.sleep(0.3)
+    assert lost() == 0
+
+
+@pytest.mark.parametrize("labelled", [False, True])
+async def test_layers_of_a_failed_or_repeated_pull_are_no_reason_to_warn(
+    tmp_path: Path, lost: Callable[[], int], labelled: bool
+) -> None:
+    async with Leases().listen(tmp_path / "sock") as containerd:
+        layer = Digest.of(b"layer")
+        containerd.labels = containerd.labels | {"containerd.io/gc.ref.content.l.0": str(layer)} if labelled else {}
+        keeper = unpinned_on(tmp_path)
+        async with kept(keeper):
+            keeper.note([ContentAdded(add(tmp_path, manifest_of(layer))), ContentAdded(layer)])
+            keeper.note([ContentRemoved(layer)])
             await asyncio.sleep(0.3)
     assert lost() == 0
 
