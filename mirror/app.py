@@ -572,6 +572,7 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         rules=rules,
         switches=lambda: {"here": agent.live.mirroring, "everywhere": cluster.cluster_tags.mirroring},
         alone=lambda: agent.joining.reason,
+        settings_state=agent.live.state,
         not_prefetched=lambda: [
             {"image": each.image, "reason": each.reason} for each in sources.wishes.failed(WishSource.CONFIGURED)
         ],

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from mirror.access.policy import Policy
 from mirror.runtimes.existing_hosts import host_files, take_over
@@ -61,7 +61,7 @@ class LiveSettings:
     def __init__(
         self, settings: Settings, load: Callable[[], Settings], file: Path | None, observer: LiveObserver
     ) -> None:
-        self._settings = settings
+        self._settings = self._at_start = settings
         self._load = load
         self._file = file
         self._observer = observer
@@ -82,6 +82,10 @@ class LiveSettings:
     def policy(self) -> Policy:
         """The rules in force."""
         return self._policy
+
+    def state(self) -> dict[str, Any]:
+        """Where the settings differ from the `file`: why it is `refused`, and which settings `need_restart`."""
+        return {"file": str(self._file or ""), "refused": self._refusal, "need_restart": self._need_restart()}
 
     @property
     def mirroring(self) -> bool:
@@ -107,6 +111,7 @@ class LiveSettings:
     async def watch(self) -> None:
         """Keep to what the files say, for as long as the agent runs."""
         seen = await asyncio.to_thread(self._signature)
+        await self._read_again(only_changes=True)  # the files were read before the agent started, which takes seconds
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._wanted.wait(), to_tick(POLL_S))
@@ -120,7 +125,7 @@ class LiveSettings:
                 # It can be for a file that only the refused settings name: that one is not among those looked at.
                 await self._read_again(told=self._refusal)
 
-    async def _read_again(self, told: str = "") -> None:
+    async def _read_again(self, told: str = "", *, only_changes: bool = False) -> None:
         """Put in force what the files say; a refusal that was `told` already is not told again."""
         try:
             settings = await asyncio.to_thread(self._load)
@@ -132,18 +137,24 @@ class LiveSettings:
             return
         self._refusal = ""
         taken = await asyncio.to_thread(_taken, settings)
-        for setting in fields(Settings):
-            changed = getattr(settings, setting.name) != getattr(self._settings, setting.name)
-            if changed and setting.name not in RELOADED:
-                log.warning("%s has changed: that needs a restart", setting.name)
+        if only_changes and (settings, taken) == (self._settings, self._taken):
+            return
         if settings.mirroring != self._settings.mirroring:
             self._mirroring = settings.mirroring
+        waiting = self._need_restart()
         self._apply(settings, taken)
+        for name in self._need_restart():
+            if name not in waiting:
+                log.warning("%s has changed: that needs a restart", name)
         self._observer.reloaded(good=True)
         log.info("the settings were read again")
 
+    def _need_restart(self) -> list[str]:
+        names = (setting.name for setting in fields(Settings) if setting.name not in RELOADED)
+        return [name for name in names if getattr(self._settings, name) != getattr(self._at_start, name)]
+
     def _apply(self, settings: Settings, taken: Mapping[str, ExistingHosts]) -> None:
-        self._settings = settings
+        self._settings, self._taken = settings, taken
         for remark in other_names(settings.registries):
             log.warning("%s", remark)
         rules = {name: each.policy for name, each in settings.registries.items()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,6 +13,8 @@ from mirror.commands import Commands
 from mirror.commands.configure import CONFIG
 from mirror.local_api.client import add_agent_option
 from mirror.runtimes.podman import REGISTRIES_CONF
+from mirror.settings.installed import SETTINGS_FILE
+from mirror.settings.settings import CONFIG_VARIABLE, read_variable
 
 if TYPE_CHECKING:
     import argparse
@@ -19,26 +22,29 @@ if TYPE_CHECKING:
 
     from mirror.doctor import Finding, Places
 
-LABELS = {0: "ok", 1: "warning", 2: "PROBLEM", -1: "unknown"}
+LABELS = {0: "ok", 1: "warning", 2: "PROBLEM", -1: "unknown", -2: "hint"}
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     doctor = commands.add_parser(
         "doctor",
-        help="find out whether pulls on this node go through the mirror, and if not why",
-        description="Look at this node: its containerd and the configuration of it, the hosts.toml files, the agent, "
-        "and the way to other nodes. As a proof, containerd is asked to pull an image of a registry that cannot exist. "
-        "Nothing is changed. Exit code: 0 all is well, 1 there are warnings, 2 there are problems.",
+        help="check whether pulls on this node use the mirror, and what to do if not",
+        description="Check this node: the agent and its settings, the container runtime and its configuration, the "
+        "hosts.toml files, and the connections to other nodes. As proof, the runtime is asked to pull a test image "
+        "that does not exist. Nothing is changed. Exit code: 0 healthy (hints do not count), 1 warnings, 2 problems.",
     )
     doctor.add_argument("--certs-dir", type=Path, metavar="DIR",
-                        help="where hosts.toml files are [default: what containerd's configuration says]")  # fmt: skip
+                        help="directory of hosts.toml files [default: containerd's config_path]")  # fmt: skip
     doctor.add_argument("--containerd-config", type=Path, default=CONFIG, metavar="FILE",
                         help="containerd's configuration [default: %(default)s]")  # fmt: skip
     doctor.add_argument("--registries-conf", type=Path, default=REGISTRIES_CONF, metavar="FILE",
                         help="podman's registries.conf [default: %(default)s]")  # fmt: skip
     doctor.add_argument("--containerd-socket", type=Path, metavar="FILE",
                         help="containerd's socket [default: the one that the agent uses]")  # fmt: skip
+    doctor.add_argument("--config", type=Path, metavar="FILE",
+                        help="the agent's settings file, checked if the agent is not running "
+                        f"[default: {CONFIG_VARIABLE}, or {SETTINGS_FILE}]")  # fmt: skip
     doctor.add_argument("--json", action="store_true", help="print the findings as JSON")
     add_agent_option(doctor)
     doctor.set_defaults(run=_run)
@@ -48,14 +54,18 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.doctor import Places
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
-    return _examine(Places(options.agent, *files), as_json=options.json)
+    return _examine(Places(options.agent, *files, options.config or _settings_file()), as_json=options.json)
 
 
 def examine(agent_url: str) -> int:
     """Do what `doctor` does without flags; returns its exit code."""
     from mirror.doctor import Places
 
-    return _examine(Places(agent_url, None, CONFIG), as_json=False)
+    return _examine(Places(agent_url, None, CONFIG, settings=_settings_file()), as_json=False)
+
+
+def _settings_file() -> Path:
+    return Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
 
 
 def _examine(places: Places, *, as_json: bool) -> int:

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from mirror.doctor.cluster_checks import CLUSTER_CHECKS
 from mirror.doctor.findings import Finding, Level
+from mirror.doctor.unpacking import check_igzip, check_snapshotter
 from mirror.runtimes.certs_dirs import split
 from mirror.runtimes.containerd_config import IMAGES, OLDER
 from mirror.runtimes.toml_text import key_text
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 
     Check = Callable[[Facts], Iterator[Finding]]
 
-FALLS_BACK: Final = "The runtime then pulls from the registry as if there were no mirror."
-RESTART: Final = "and restart containerd (its pods go on)"
+FALLS_BACK: Final = "The runtime pulls directly from the registry."
+RESTART: Final = "and restart containerd (running containers are not affected)"
 
 
 def diagnose(facts: Facts) -> list[Finding]:
@@ -36,14 +37,15 @@ def check_agent(facts: Facts) -> Iterator[Finding]:
         name, version = facts.agent["name"], facts.agent["version"]
         yield Finding("agent", Level.OK, f"The agent {name} {version} answers at {facts.agent_url}.".replace("  ", " "))
         yield from check_switches(facts.agent["mirroring"])
+        yield from check_settings(facts.agent)
         yield from check_prefetching(facts.agent)
     elif facts.foreign:
         yield Finding(
             "agent",
             Level.PROBLEM,
-            f"What answers at {facts.agent_url} is not an agent of this version: {facts.agent_error}",
-            f"{FALLS_BACK} And whoever listens there is offered the runtime's credentials.",
-            "Find out which program listens on that port, or name the agent's with --agent.",
+            f"The program at {facts.agent_url} is not an agent of this version: {facts.agent_error}",
+            f"{FALLS_BACK} That program can also ask the runtime for its registry credentials.",
+            "Find out which program listens on that port, or give the agent's URL with --agent.",
         )
     else:
         yield Finding(
@@ -51,8 +53,32 @@ def check_agent(facts: Facts) -> Iterator[Finding]:
             Level.PROBLEM,
             f"No agent answers at {facts.agent_url}: {facts.agent_error}",
             FALLS_BACK,
-            "Start it (systemctl start skvaller, or look at the pod on this node), or name its port with --agent.",
+            "Correct its settings file (see below), then run `systemctl restart skvaller`."
+            if facts.settings_error
+            else "Start it (`systemctl start skvaller`, or check this node's pod), or give its URL with --agent.",
         )
+    if facts.settings_error:
+        yield _refused_settings(facts.settings_error, "The agent cannot start with it.")
+
+
+def check_settings(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Is everything in the settings file in effect?"""
+    state = agent.get("settings", {})  # agents of earlier releases do not report it
+    if refused := state.get("refused"):
+        yield _refused_settings(refused, "The agent keeps its previous settings, and will not start after a restart.")
+    elif names := state.get("need_restart"):
+        yield Finding(
+            "settings",
+            Level.WARNING,
+            f"These settings have changed and need a restart: {', '.join(names)}.",
+            "The agent still uses their previous values.",
+            "Restart the agent (`systemctl restart skvaller`, or `kubectl rollout restart` of the DaemonSet).",
+        )
+
+
+def _refused_settings(reason: str, why: str) -> Finding:
+    remedy = "Correct the file (in the chart: the value `config`). A running agent reads it again by itself."
+    return Finding("settings", Level.PROBLEM, f"The settings file is refused: {reason}", why, remedy)
 
 
 def check_switches(mirroring: Mapping[str, bool]) -> Iterator[Finding]:
@@ -62,7 +88,7 @@ def check_switches(mirroring: Mapping[str, bool]) -> Iterator[Finding]:
             yield Finding(
                 "agent",
                 Level.PROBLEM,
-                f"The kill switch of {name} is thrown: every pull is answered with 404.",
+                f"The kill switch of {name} is active: the agent answers every pull with 404.",
                 FALLS_BACK,
                 f"Run `skvaller mirroring on{flag}`" + ("." if flag else ", or set mirroring = true in its file."),
             )
@@ -76,16 +102,16 @@ def check_runtime(facts: Facts) -> Iterator[Finding]:
             "runtime",
             Level.UNKNOWN,
             f"containerd does not answer at {runtime.socket}: {runtime.error}",
-            "So it cannot be asked what it does, and its version is not known.",
-            "Run this as root, with --containerd-socket if it is elsewhere; or is containerd running?",
+            "Its version and its behavior cannot be checked.",
+            "Check that containerd is running, and run this as root. For another socket, use --containerd-socket.",
         )
     elif not runtime.serves_pods:
         yield Finding(
             "runtime",
             Level.PROBLEM,
             f"containerd ({runtime.socket}) runs without its CRI plugin.",
-            "A kubelet cannot use it, and hosts.toml files count for nothing but `ctr --hosts-dir` and nerdctl.",
-            f'Take "cri" out of disabled_plugins in containerd\'s configuration {RESTART}.',
+            "A kubelet cannot use it, and hosts.toml files apply only to `ctr --hosts-dir` and nerdctl.",
+            f'Remove "cri" from disabled_plugins in containerd\'s configuration {RESTART}.',
         )
     else:
         yield Finding("runtime", Level.OK, f"{runtime.text} answers at {runtime.socket}.")
@@ -101,8 +127,17 @@ def check_store(agent: Mapping[str, Any]) -> Iterator[Finding]:
             Level.PROBLEM,
             f"The agent cannot speak to containerd at {agent['containerd_socket']}.",
             "It does not know the tags of this node's images, and may not see them at all.",
-            "Let it reach the socket: mount its directory into the pod (read-only will do), and run it as root. "
-            "Its log says what went wrong.",
+            "Run the agent as root. In a pod, mount the socket's directory (read-only is enough). "
+            "Its log has the error.",
+        )
+    elif unseen := agent.get("unseen_images"):
+        yield Finding(
+            "store",
+            Level.PROBLEM,
+            f"containerd has images that are not in the agent's content directory: {', '.join(unseen)}.",
+            "This node cannot share them. The directory is wrong, or containerd's `root` has moved.",
+            "Set containerd_content_dir (in the chart: containerd.contentDir) to io.containerd.content.v1.content in "
+            "the `root` that `containerd config dump` prints, and restart the agent.",
         )
 
 
@@ -116,7 +151,7 @@ def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
             Level.WARNING,
             f"{first['image']} cannot be prefetched{more}: {first['reason']}.",
             "Pods that use it wait for a pull.",
-            "`skvaller prefetch` lists all with the reasons. The agent tries again by itself, or at once at "
+            "`skvaller prefetch` lists all failures with their reasons. The agent retries by itself; to retry now, run "
             "`skvaller prefetch IMAGE`.",
         )
 
@@ -130,15 +165,15 @@ def check_second_store(facts: Facts) -> Iterator[Finding]:
             "store",
             Level.WARNING,
             f"The agent keeps images in {directory}, and containerd has a store of its own.",
-            "So each image is on this disk twice, and other nodes do not get the images that only containerd has.",
+            "Each image is stored twice, and images that only containerd has are not shared.",
             f'Set store = "containerd" and restart the agent. Then {directory} can be deleted.',
         )
     elif facts.old_layout:
         yield Finding(
             "store",
             Level.WARNING,
-            f"{facts.old_layout} has images, and the agent uses containerd's.",
-            "They take space and serve nobody.",
+            f"{facts.old_layout} contains images, but the agent uses containerd's store.",
+            "They use disk space and are never served.",
             f"Delete the directory: rm -r {facts.old_layout}",
         )
 
@@ -151,8 +186,8 @@ def check_config_path(facts: Facts) -> Iterator[Finding]:
             "config_path",
             Level.UNKNOWN,
             f"containerd's configuration cannot be read: {facts.config_error}",
-            "Whether it reads hosts.toml files is told by the test pull alone.",
-            "Name it with --containerd-config; in a pod it is not there, so run this on the node for a full answer.",
+            "Only the test pull shows whether containerd reads hosts.toml files.",
+            "Give the file with --containerd-config. It is not mounted in the pod: run doctor on the node to check it.",
         )
         return
     for place in config.misplaced:
@@ -160,7 +195,7 @@ def check_config_path(facts: Facts) -> Iterator[Finding]:
             "config_path",
             Level.WARNING if config.config_path else Level.PROBLEM,
             f"config_path is set in {place}, where {facts.runtime.text or 'this containerd'} does not look.",
-            "containerd ignores tables that it does not know, without a word.",
+            "containerd silently ignores tables that it does not know.",
             f"Set it in {_registry_table(facts)} {RESTART}.",
         )
     if not config.config_path and not config.misplaced:
@@ -171,7 +206,7 @@ def check_config_path(facts: Facts) -> Iterator[Finding]:
             + (" (but the older `mirrors` are)." if config.has_mirrors else "."),
             f"containerd reads no hosts.toml. {FALLS_BACK}",
             f'Run `skvaller configure --enable`, or set config_path = "{facts.certs_dir}" in {_registry_table(facts)}'
-            + (" in the place of `mirrors`" if config.has_mirrors else "")
+            + (" instead of `mirrors`" if config.has_mirrors else "")
             + f" {RESTART}.",
         )
     elif config.config_path and not {*split(facts.certs_dir)} <= {*config.config_path}:
@@ -179,7 +214,7 @@ def check_config_path(facts: Facts) -> Iterator[Finding]:
             "config_path",
             Level.PROBLEM,
             f"containerd reads hosts.toml files in {_paths(facts)}, and not in {facts.certs_dir}.",
-            f"What `skvaller configure` wrote is not read. {FALLS_BACK}",
+            f"It does not see what `skvaller configure` wrote. {FALLS_BACK}",
             f"Run `skvaller configure --certs-dir {':'.join(map(str, config.config_path))}` "
             "(in the chart: hosts.certsDir).",
         )
@@ -190,8 +225,8 @@ def check_config_path(facts: Facts) -> Iterator[Finding]:
             f"config_path names {len(config.config_path)} directories ({_paths(facts)}"
             + (", the default)" if config.is_default else ")")
             + ", and containerd's transfer service pulls.",
-            f"The transfer service takes the list for one directory, which is not there. {FALLS_BACK}",
-            "Run `skvaller configure`, which makes that directory (in the chart: leave hosts.certsDir empty). Or set "
+            f"The transfer service treats the list as one path, which does not exist. {FALLS_BACK}",
+            "Run `skvaller configure`, which creates that path (in the chart: leave hosts.certsDir empty). Or set "
             f'config_path = "{split(facts.certs_dir)[0]}" alone in {_registry_table(facts)}, or use_local_image_pull = '
             f"true above it, {RESTART}.",
         )
@@ -207,8 +242,8 @@ def check_credentials(facts: Facts) -> Iterator[Finding]:
         "credentials",
         Level.WARNING,
         f"containerd's configuration has credentials for {', '.join(facts.config.credentials_for)}.",
-        "containerd shows them to the registry alone and never to a mirror, so private images do not come through it.",
-        "Give them with each pull, as imagePullSecrets or by the kubelet's credential provider: they reach the mirror.",
+        "containerd sends them only to the registry, so these private images bypass the mirror.",
+        "Use imagePullSecrets or a kubelet credential provider instead. Those credentials reach the mirror.",
     )
 
 
@@ -217,14 +252,14 @@ def check_layers(facts: Facts) -> Iterator[Finding]:
     if facts.config is None or not facts.config.discards_layers:
         return
     if facts.agent is not None and facts.agent["pin_bytes_max"]:
-        yield Finding("layers", Level.OK, "containerd discards unpacked layers, and the agent keeps some by a lease.")
+        yield Finding("layers", Level.OK, "containerd discards unpacked layers, and the agent pins the newest.")
     else:
         yield Finding(
             "layers",
             Level.WARNING,
             "containerd discards layers once they are unpacked (discard_unpacked_layers = true).",
-            "Other nodes get no layer from this one, only manifests.",
-            "Set discard_unpacked_layers = false, or let the agent keep some by a lease (containerd_pin_bytes_max, in "
+            "This node can share manifests, but no layers.",
+            "Set discard_unpacked_layers = false, or let the agent pin the newest layers (containerd_pin_bytes_max, in "
             "the chart containerd.pinBytesMax).",
         )
 
@@ -232,7 +267,7 @@ def check_layers(facts: Facts) -> Iterator[Finding]:
 def check_hosts(facts: Facts) -> Iterator[Finding]:
     """Do the hosts.toml files lead to the agent, and to it first?"""
     if facts.hosts is None and facts.probe.asked:
-        yield Finding("hosts", Level.UNKNOWN, f"{facts.certs_dir} cannot be seen from here, but leads to the mirror.")
+        yield Finding("hosts", Level.UNKNOWN, f"{facts.certs_dir} cannot be seen from here, but the test pull worked.")
         return
     if not facts.hosts:
         yield Finding(
@@ -255,7 +290,7 @@ def check_hosts(facts: Facts) -> Iterator[Finding]:
             Level.WARNING,
             f"There is no _default in {facts.certs_dir}.",
             "Registries without a directory of their own are not mirrored.",
-            "Run `skvaller configure` without --only-named, if that is not what you want.",
+            "Run `skvaller configure` without --only-named to mirror all registries.",
         )
     if good:
         yield Finding("hosts", Level.OK, f"The mirror is asked first for {', '.join(good)}.")
@@ -277,9 +312,17 @@ def _check_hosts_file(facts: Facts, file: HostsFile) -> Iterator[Finding]:
             yield Finding(
                 "hosts",
                 Level.WARNING,
-                f"{file.path} names {urls[0]} before the mirror.",
-                f"For {whose} the mirror is asked only when that one does not give an object.",
-                "If that is not what you want: `skvaller configure --mode prepend`.",
+                f"{file.path} lists {urls[0]} before the mirror.",
+                f"For {whose} containerd uses the mirror only if that host fails.",
+                "To use the mirror first, run `skvaller configure --mode prepend`.",
+            )
+        if urls == [mirror] and not file.has_server and "k3s" in facts.runtime.text:
+            yield Finding(
+                "hosts",
+                Level.WARNING,
+                f"{file.path} has no `server` key, so K3s and RKE2 never fall back to the registry.",
+                "Pulls fail while the agent is stopped or mirroring is off.",
+                'Run `skvaller configure` again. If you wrote the file yourself, add server = "" as its first line.',
             )
         if "pull" not in capabilities:
             yield Finding(
@@ -290,14 +333,14 @@ def _check_hosts_file(facts: Facts, file: HostsFile) -> Iterator[Finding]:
                 "hosts",
                 Level.WARNING,
                 f"{file.path} does not let the mirror resolve.",
-                "What a tag means is asked of the registry itself, so no tag is known while that is away.",
+                "containerd resolves tags at the registry, so pulls by tag fail during an outage.",
                 'Add "resolve" to the capabilities.',
             )
     elif elsewhere:
         yield Finding(
             "hosts",
             Level.PROBLEM,
-            f"{file.path} leads to {elsewhere[0]}, and the agent is at {mirror}.",
+            f"{file.path} points to {elsewhere[0]}, but the agent is at {mirror}.",
             f"{whose} is not mirrored.",
             f"Run `skvaller configure --mirror {mirror}`, or give the agent that port.",
         )
@@ -306,7 +349,7 @@ def _check_hosts_file(facts: Facts, file: HostsFile) -> Iterator[Finding]:
             "hosts",
             Level.PROBLEM if file.directory == "_default" else Level.WARNING,
             f"{file.path} does not name the mirror.",
-            f"{whose} is not mirrored: a directory of its own outranks _default.",
+            f"{whose} is not mirrored: its own directory takes precedence over _default.",
             again,
         )
 
@@ -321,16 +364,16 @@ def check_podman_files(facts: Facts) -> Iterator[Finding]:
             "podman",
             Level.UNKNOWN,
             f"podman's configuration cannot be read: {review.error}",
-            "Whether podman goes by it is not known either.",
-            "Run this as root, and put the file right.",
+            "It is unknown whether podman uses the mirror.",
+            "Run this as root, and correct the file.",
         )
     if review.outdated:
         yield Finding(
             "podman",
             Level.WARNING,
             "The drop-in for podman is not what `skvaller configure` would write now.",
-            "It outranks the other files of podman's configuration: what was changed in those since then does not "
-            "count, not even where a registry was blocked.",
+            "It takes precedence over podman's other files, so later changes to them have no "
+            "effect. That includes blocking a registry.",
             f"Run `{review.command}`.",
         )
     for prefix, reason in review.skipped.items():
@@ -338,8 +381,8 @@ def check_podman_files(facts: Facts) -> Iterator[Finding]:
             "podman",
             Level.WARNING,
             f"podman does not use the mirror for {prefix}: {reason}.",
-            "podman then pulls as if there were no mirror.",
-            "Put that right and configure again; or configure without that registry.",
+            "podman pulls directly from the registry.",
+            "Correct that and run `skvaller configure` again, or leave that registry out.",
         )
 
 
@@ -363,7 +406,7 @@ def check_podman(facts: Facts) -> Iterator[Finding]:
             "podman",
             Level.PROBLEM,
             f"podman asks {mirror.location} for {mirror.prefix}, but the agent does not answer for {registry} there.",
-            "podman then pulls from the registry as if there were no mirror.",
+            "podman pulls directly from the registry.",
             f"Run `skvaller configure --runtime podman` again, with --registry-ports as the agent has it "
             f"({','.join(f'{name}={port}' for name, port in ports.items()) or 'none'}) or with --registry {registry}.",
         )
@@ -375,7 +418,7 @@ def check_probe(facts: Facts) -> Iterator[Finding]:
     """The proof: was the agent asked?"""
     probe = facts.probe
     if probe.asked is None:
-        yield Finding("probe", Level.UNKNOWN, f"A pull could not be tried: {probe.error}")
+        yield Finding("probe", Level.UNKNOWN, f"The test pull was skipped: {probe.error}")
     elif probe.asked:
         yield Finding("probe", Level.OK, "A test pull went through the mirror.")
     else:
@@ -383,9 +426,9 @@ def check_probe(facts: Facts) -> Iterator[Finding]:
             "probe",
             Level.PROBLEM,
             "A test pull did not go through the mirror: containerd did not ask the agent.",
-            "Pulls on this node are as they were without a mirror.",
-            "See what else is told here. When the files are right, restart containerd: it read its configuration when "
-            "it started.",
+            "Pulls on this node bypass the mirror.",
+            "Fix the other findings. If the files are correct, restart containerd: it reads its configuration only "
+            "when it starts.",
         )
 
 
@@ -405,17 +448,21 @@ def check_private(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 "private",
                 Level.WARNING,
-                f"{rule['registry']} is asked with what an operator configured: {', '.join(rule['credentials'])}.",
-                "What that opens is open to every process of this machine"
-                + (" and, by digest, of all nodes." if rule["authorize"] == "open" else "."),
-                "Take it out of hosts.toml if images there are private: the runtime's own credentials are passed on.",
+                f"{rule['registry']} is contacted with configured credentials: {', '.join(rule['credentials'])}.",
+                "Every process on this machine can pull the images that they give access to"
+                + (", and so can other nodes by digest." if rule["authorize"] == "open" else "."),
+                "For private images, remove them from hosts.toml: the agent forwards the runtime's credentials.",
             )
     if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
         yield Finding(
-            "private", Level.OK, f"Only those whom the registry lets in get images of {', '.join(protected)}."
+            "private", Level.OK, f"Only clients that the registry authorizes get images of {', '.join(protected)}."
         )
     elif rules:
-        yield Finding("private", Level.OK, "What any node holds is given to every process of every node, by digest.")
+        yield Finding(
+            "private",
+            Level.OK,
+            "No registry is protected: any process on any node can pull any node's images by digest.",
+        )
 
 
 NODE_CHECKS: Final[tuple[Check, ...]] = (
@@ -429,6 +476,8 @@ NODE_CHECKS: Final[tuple[Check, ...]] = (
     check_podman_files,
     check_credentials,
     check_layers,
+    check_snapshotter,
+    check_igzip,
     check_private,
 )
 

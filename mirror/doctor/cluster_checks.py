@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from mirror.doctor.facts import PROBE_REGISTRY
 from mirror.doctor.findings import Finding, Level
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def check_members(facts: Facts) -> Iterator[Finding]:
             Level.PROBLEM,
             f"No other node is known: {alone}.",
             "Nothing is shared between nodes.",
-            "Put that right; the agent tries again by itself. A lone first node is fine.",
+            "Correct that; the agent retries by itself. On the first node of a cluster this is normal.",
         )
     elif not agent["seeds"]:
         yield Finding(
@@ -37,15 +38,15 @@ def check_members(facts: Facts) -> Iterator[Finding]:
             Level.WARNING,
             "The agent has no seeds, and knows no other node.",
             "Nothing is shared between nodes.",
-            "Give it the router ports of some others: seeds = 10.0.0.2:29993.",
+            'List some other nodes in its settings: seeds = ["10.0.0.2"]. On the first node this is normal.',
         )
     elif not facts.seeds:
         yield Finding(
             "cluster",
             Level.WARNING,
-            "The agent knows no other node, and its seeds lead to none that could be tried from here.",
-            "Nothing is shared between nodes. For the only node of a cluster that is as it should be.",
-            "If there are others, name the router ports of some as seeds.",
+            "The agent knows no other node, and its seeds lead to none that can be checked from here.",
+            "Nothing is shared between nodes. In a cluster of one node this is normal.",
+            "If there are other nodes, list some of their router ports as seeds.",
         )
     elif unreachable := [seed for seed in facts.seeds if seed.error]:
         yield Finding(
@@ -53,15 +54,15 @@ def check_members(facts: Facts) -> Iterator[Finding]:
             Level.PROBLEM,
             f"No other node is known, and seeds cannot be reached: {_listed(unreachable)}.",
             "Nothing is shared between nodes.",
-            "Open the router port (29993) between nodes, or name seeds that run.",
+            "Open the router port (29993) between nodes, or list seeds that are running.",
         )
     else:
         yield Finding(
             "cluster",
             Level.PROBLEM,
             "No other node is known, although the seeds can be reached.",
-            "Who has another cluster secret, or names another cluster, is refused without an answer.",
-            "Compare the secret_file (sha256sum) and the setting `cluster` on both nodes. A lone first node is fine.",
+            "Agents silently refuse a node with a different cluster secret or cluster name.",
+            "Compare the secret_file (sha256sum) and the `cluster` setting on both nodes.",
         )
 
 
@@ -75,33 +76,33 @@ def check_secret(facts: Facts) -> Iterator[Finding]:
             "secret",
             Level.PROBLEM,
             f"Other nodes refused {agent['refused_by_peers']} requests of this one since it started.",
-            "They do not take its MAC, so this node gets nothing from them.",
-            "Compare the secret_file (sha256sum) on both; while a secret is changed, all must list the new one first.",
+            "This node cannot authenticate to them, so it gets no images from them.",
+            "Compare the secret_file (sha256sum) on both nodes. During a rotation, all must list the new one first.",
         )
     if strangers := agent["refused_connections"] + agent["refused_peers"]:
         yield Finding(
             "secret",
             Level.WARNING,
             f"The agent refused {strangers} connections or requests without the cluster's secret since it started.",
-            "An agent with another secret, or somebody who scans ports, knocks again and again.",
-            "Compare the secret_file (sha256sum) on all nodes; see skvaller_refused_requests_total and "
-            "skvaller_gossip_refused_connections_total for whether it grows.",
+            "They came from an agent with a different secret, or from a port scanner.",
+            "Compare the secret_file (sha256sum) on all nodes. skvaller_refused_requests_total and "
+            "skvaller_gossip_refused_connections_total show whether it still happens.",
         )
     if agent["dropped_messages"].get("cluster"):
         yield Finding(
             "secret",
             Level.WARNING,
-            "Agents of another cluster's name, but with this secret, sent messages.",
-            "They are not members here.",
-            "Give all the same setting `cluster`, or each cluster a secret of its own.",
+            "Agents with this secret but another cluster name sent messages.",
+            "They are not members of this cluster.",
+            "Use the same `cluster` setting on all nodes, or a separate secret for each cluster.",
         )
     if agent["conflicts"] or agent["dropped_messages"].get("own_name"):  # the one that ends, and the one that stays
         yield Finding(
             "cluster",
             Level.PROBLEM,
             f"Another node has the name {agent['name']} too.",
-            "One of the two ends itself, again and again.",
-            "Give each node a name of its own (setting `name`).",
+            "One of the two agents exits each time it starts.",
+            "Give each node a unique `name` setting.",
         )
 
 
@@ -115,8 +116,8 @@ def check_registries(facts: Facts) -> Iterator[Finding]:
         Level.WARNING,
         f"{image['member']} got {image['image']} from another registry of that name: the one that this node asks does "
         f"not know {image['digest']}.",
-        "Two clusters may have met that share a secret by mistake. Then nodes get images of the other one.",
-        "Give each cluster its own secret, or its own setting `cluster`. (An image that was deleted shows here too.)",
+        "Two clusters that share a secret by mistake may have merged. Nodes then get the other cluster's images.",
+        "Give each cluster its own secret, or `cluster` setting. A deleted image also causes this warning.",
     )
 
 
@@ -134,8 +135,7 @@ def check_ports(facts: Facts) -> Iterator[Finding]:
         "ports",
         Level.PROBLEM if len(closed) == len(facts.reach) else Level.WARNING,
         f"Ports of other nodes cannot be reached ({', '.join(uses)}): {_listed(closed)}.",
-        "Without the peer port nothing comes from them; without the gossip ports this node learns late, or never, what "
-        "they have.",
+        "This node needs their peer port to download images, and their gossip ports to learn which images they have.",
         f"Open {_ports(sorted({reach.port for reach in closed}))} between nodes, in both directions: in firewalls, "
         "security groups and network policies.",
     )
@@ -152,8 +152,7 @@ def check_ports_here(facts: Facts) -> Iterator[Finding]:
         "ports",
         Level.WARNING,
         f"Other nodes cannot reach this one: {', '.join(told)}.",
-        "Without the peer port they get nothing from this node; without the gossip ports they learn late, or never, "
-        "what it has.",
+        "They need this node's peer port to download images, and its gossip ports to learn which images it has.",
         f"Let other nodes connect to {_ports(ports)} of this one: in its firewall, security group or network policy.",
     )
 
@@ -161,15 +160,15 @@ def check_ports_here(facts: Facts) -> Iterator[Finding]:
 def check_packets(facts: Facts) -> Iterator[Finding]:
     """Do large packets arrive?"""
     remedy = (
-        "Give all nodes the MTU that the network between them carries (through a tunnel less than 1500), and let ICMP "
-        "messages of the type `fragmentation needed` pass."
+        "Set the MTU of all nodes to that of the network between them (below 1500 through a tunnel), and allow ICMP "
+        "`fragmentation needed` messages."
     )
     if lost := facts.packet_bytes:
         yield Finding(
             "packets",
             Level.WARNING,
             f"Packets of more than about {min(lost.values())} bytes do not arrive from {_named(list(lost))}.",
-            "Small answers arrive, so these nodes seem well. But no layer comes from them.",
+            "Small responses arrive, so these nodes look healthy, but no layer can be downloaded from them.",
             remedy,
         )
     if facts.loses_large_from_here:
@@ -185,7 +184,7 @@ def check_packets(facts: Facts) -> Iterator[Finding]:
 def check_rates(facts: Facts) -> Iterator[Finding]:
     """Does more than a trickle come?"""
     remedy = (
-        "Look at the links of both nodes (`ip -s link`, `ethtool`: errors, speed, duplex), and for what limits traffic "
+        "Check the links of both nodes (`ip -s link`, `ethtool`: errors, speed, duplex) and any traffic limits "
         "between them (`tc qdisc`, bandwidth annotations of pods)."
     )
     if facts.slow:
@@ -193,15 +192,15 @@ def check_rates(facts: Facts) -> Iterator[Finding]:
             "rates",
             Level.WARNING,
             f"Less than 32 kB/s come from {_named(facts.slow)}.",
-            "Each pull loses some seconds before it goes on from elsewhere.",
+            "Each pull loses a few seconds before it switches to another source.",
             remedy,
         )
     if facts.slow_from_here:
         yield Finding(
             "rates",
             Level.WARNING,
-            f"This node gives less than 32 kB/s to {_named(facts.slow_from_here)}.",
-            "They get what they pull from elsewhere.",
+            f"This node sends less than 32 kB/s to {_named(facts.slow_from_here)}.",
+            "Those nodes download from other sources.",
             remedy,
         )
 
@@ -210,21 +209,23 @@ def check_upstream(facts: Facts) -> Iterator[Finding]:
     """Do the registries answer this node, and give enough?"""
     agent = facts.agent or {}
     for name, why in agent.get("silent_registries", {}).items():
+        if name == PROBE_REGISTRY:  # an earlier test pull
+            continue
         yield Finding(
             "registries",
             Level.WARNING,
             f"{name} did not answer this node: {why}.",
-            "What no other node has, the runtime has to get by itself; other nodes wait for it in vain.",
-            "Look for the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
-            "(HTTPS_PROXY), and a firewall between it and the registry.",
+            "The runtime has to pull new images directly, and other nodes lose time waiting for this one.",
+            "Check the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
+            "(HTTPS_PROXY), and any firewall between it and the registry.",
         )
     for name, rate in agent.get("slow_registries", {}).items():
         yield Finding(
             "registries",
             Level.WARNING,
-            f"{name} gave this node only {rate // 1000} kB/s.",
-            "New images are slow to come, with the mirror and without it; other nodes get them from this one.",
-            "Look at the way to the registry: a proxy, a limit of the provider, a full link. A cache nearby helps.",
+            f"{name} sent this node only {rate // 1000} kB/s.",
+            "New images arrive slowly, with or without the mirror, also on nodes that get them from this one.",
+            "Check the path to the registry for a proxy, a rate limit or a full link. A nearby cache helps.",
         )
 
 
@@ -239,11 +240,11 @@ def check_zone(facts: Facts) -> Iterator[Finding]:
             "zone",
             Level.WARNING,
             f"This node has no zone, and others have ({', '.join(sorted(zones)[:NAMED_MAX])}).",
-            "All of them count as far, and they ask this one last; traffic between zones may cost money.",
+            "This node cannot prefer nearby nodes, and they use it last. Traffic between zones may cost money.",
             "Set `zone` (SKVALLER_ZONE; in the chart `zone`).",
         )
     else:
-        yield Finding("zone", Level.OK, "No node has a zone, so all count as near; in one zone that is right.")
+        yield Finding("zone", Level.OK, "No node has a zone, so all are treated as one zone.")
 
 
 def check_clock(facts: Facts) -> Iterator[Finding]:
@@ -256,8 +257,8 @@ def check_clock(facts: Facts) -> Iterator[Finding]:
         "clock",
         Level.WARNING,
         f"Clocks differ from this one's: {told}.",
-        "Which node saw a tag last is judged by the clock, and certificates are too.",
-        "Let all nodes keep time (chrony, systemd-timesyncd).",
+        "Clocks decide which digest of a tag is the newest, and whether certificates are valid.",
+        "Synchronize the clocks of all nodes (chrony, systemd-timesyncd).",
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -12,16 +12,23 @@ if TYPE_CHECKING:
     from mirror.runtimes.containerd_config import Effective
     from mirror.runtimes.podman import Review
 
+PROBE_REGISTRY: Final = "skvaller-doctor.invalid"
+"""The registry of the test pull. No name below `invalid` ever exists (RFC 2606, section 2)."""
+
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """Who answers at the runtime's socket: its version (empty: unknown), and whether it has a CRI plugin for pods."""
+    """Who answers at the runtime's socket: its version (empty: unknown), and whether it has a CRI plugin for pods.
+
+    `has_igzip` says whether it finds that program; None when its process cannot be inspected, as from a pod.
+    """
 
     socket: Path
     version: tuple[int, ...] = ()
     text: str = ""
     serves_pods: bool = False
     error: str = ""
+    has_igzip: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +39,7 @@ class HostsFile:
     path: Path
     hosts: tuple[tuple[str, tuple[str, ...]], ...] = ()
     error: str = ""
+    has_server: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +73,8 @@ class Reach:
 @dataclass(frozen=True, slots=True)
 class Facts:
     """All of it.
+
+    `settings_error` says why the settings file is refused, on a node whose agent is not running.
 
     `certs_dir` is containerd's `config_path`, a list perhaps, and `combined_dir` whether the directory is there that
     its transfer service takes a list for. `agent` is what its local API says of itself
@@ -103,3 +113,4 @@ class Facts:
     clock_offsets_s: Mapping[str, float] = field(default_factory=dict)
     unknown_images: tuple[Mapping[str, str], ...] = ()
     old_layout: str = ""
+    settings_error: str = ""

@@ -7,7 +7,7 @@ from enum import IntEnum
 
 
 class Level(IntEnum):
-    """How bad a finding is; the worst one is the exit code of the command, unless it is `UNKNOWN`."""
+    """How bad a finding is; the worst one is the exit code of the command, unless it is `UNKNOWN` or `HINT`."""
 
     OK = 0
     """All is well here."""
@@ -17,6 +17,8 @@ class Level(IntEnum):
     """Pulls do not go through the mirror, or the agent is of no use to others."""
     UNKNOWN = -1
     """It could not be looked at from here."""
+    HINT = -2
+    """Nothing is wrong, but pulls could be faster."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ What cannot be looked at becomes a fact like any other, and every wait has a lim
 from __future__ import annotations
 
 import asyncio
+import os
 import random
-import re
 import secrets
 import time
 from contextlib import suppress
@@ -16,8 +16,10 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.doctor.facts import Facts, HostsFile, PodmanMirror, Probe, Reach, Runtime
+from mirror.doctor.facts import PROBE_REGISTRY, Facts, HostsFile, PodmanMirror, Probe, Reach, Runtime
+from mirror.doctor.unpacking import has_igzip
 from mirror.errors import UnavailableError
+from mirror.live_settings import POLL_S
 from mirror.local_api.client import AgentError, NoAgentError, ask_agent
 from mirror.runtimes.atomic_files import FILE_BYTES_MAX
 from mirror.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
@@ -26,6 +28,9 @@ from mirror.runtimes.containerd_config import DEFAULT_CONFIG_PATH, ConfigFileErr
 from mirror.runtimes.existing_hosts import read_capabilities
 from mirror.runtimes.podman import REGISTRIES_CONF, drop_in, review
 from mirror.seeds.joining import seed_places
+from mirror.settings.installed import url_of
+from mirror.settings.settings import SettingsError
+from mirror.settings.settings import load as load_settings
 from mirror.settings.store_choice import CONTAINERD, has_blobs
 from mirror.settings.toml_lines import TOML_ERRORS, parse_toml
 
@@ -45,8 +50,8 @@ HEAD_BYTES_MAX: Final = 4096
 PROBE_S_MAX: Final = 10.0
 PROBE_S_STEP: Final = 0.2
 """How long to wait for the runtime to ask its mirrors, and how often to look whether it did."""
-PROBE_REGISTRY: Final = "skvaller-doctor.invalid"
-"""No name below `invalid` ever exists (RFC 2606, section 2)."""
+RELOAD_S: Final = POLL_S + 1.0
+"""An agent has read a changed settings file after this time."""
 DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
 
 
@@ -55,7 +60,7 @@ class Places:
     """Where to look.
 
     Without a `certs_dir` it is what containerd's configuration says. Without a `socket`, it is the one that the agent
-    uses, else containerd's usual one.
+    uses, else containerd's usual one. `settings` is the agent's settings file, which is checked if no agent answers.
     """
 
     agent_url: str
@@ -63,6 +68,7 @@ class Places:
     config: Path
     socket: Path | None = None
     registries_conf: Path = REGISTRIES_CONF
+    settings: Path | None = None
 
 
 async def gather(places: Places) -> Facts:
@@ -70,6 +76,9 @@ async def gather(places: Places) -> Facts:
     from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (agents load this module, but not gRPC)
 
     agent, error, foreign = await _ask_agent(places.agent_url)
+    if (wait_s := _reload_in_s(agent or {})) > 0:
+        await asyncio.sleep(wait_s)
+        agent, error, foreign = await _ask_agent(places.agent_url)
     socket = places.socket or Path((agent or {}).get("containerd_socket") or DEFAULT_SOCKET)
     config, config_error = _read_config(places.config, await ask_version(socket))
     read = config.config_path if config else ()
@@ -91,6 +100,7 @@ async def gather(places: Places) -> Facts:
         probe=probe,
         podman=_read_podman(drop_in(places.registries_conf)),
         podman_review=review(places.registries_conf),
+        settings_error=_settings_error(places.settings) if agent is None else "",
         old_layout=_old_layout(agent or {}),
         unknown_images=await _unknown_images(places.agent_url) if agent is not None else (),
         **(seen or await _look_around(agent or {})),
@@ -105,6 +115,25 @@ async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
         return None, error.why, False
     except AgentError as error:
         return None, str(error), True
+
+
+def _reload_in_s(agent: Agent) -> float:
+    """How long the agent may still take to notice an edit of its settings file that was made just now."""
+    try:
+        age_s = time.time() - Path(agent["settings"]["file"]).stat().st_mtime if agent["settings"]["file"] else RELOAD_S
+    except (KeyError, OSError):
+        return 0.0
+    return RELOAD_S - abs(age_s)
+
+
+def _settings_error(file: Path | None) -> str:
+    """Why an agent would not start with this settings file; empty if it would, or if this user cannot read it."""
+    if file is not None and os.access(file, os.R_OK):
+        try:
+            load_settings({}, os.environ, file)
+        except SettingsError as error:
+            return str(error)
+    return ""
 
 
 async def _unknown_images(url: str) -> tuple[Mapping[str, str], ...]:
@@ -123,7 +152,7 @@ async def _ask_runtime(socket: Path, agent_url: str | None, hosts: Sequence[Host
     async with open_runtime(socket) as connection:
         try:
             text = await connection.version()
-            found = Runtime(socket, version_number(text), f"containerd {text.lstrip('v')}")
+            found = Runtime(socket, version_number(text), f"containerd {text.lstrip('v')}", has_igzip=has_igzip(socket))
             name = f"{PROBE_REGISTRY}/probe/{secrets.token_hex(8)}:probe"
             pull = asyncio.create_task(connection.try_pull(name))
             try:
@@ -148,8 +177,8 @@ async def _probe(
         await asyncio.wait([pull], timeout=PROBE_S_STEP)
         if pull.done():
             pull.result()
-        reason = f"there is no {DEFAULT_DIRECTORY}, and real registries are not bothered for it"
-        return Probe(None, "there is no agent that could be asked" if agent_url is None else reason)
+        reason = f"the test pull needs a {DEFAULT_DIRECTORY} directory, because it uses no real registry"
+        return Probe(None, "no agent is running" if agent_url is None else reason)
     deadline = time.monotonic() + PROBE_S_MAX
     while True:
         over = pull.done() or time.monotonic() > deadline
@@ -173,13 +202,13 @@ def _old_layout(agent: Agent) -> str:
 
 def _read_config(file: Path, version: tuple[int, ...]) -> tuple[Effective | None, str]:
     if not version:
-        return None, "which of its tables count depends on containerd's version, and that is not known"
+        return None, "its meaning depends on containerd's version, which is unknown"
     try:
         return effective(load(file, version), version), ""
     except ConfigFileError as error:
         return None, str(error)
     except (ValueError, TypeError, AttributeError) as error:
-        return None, f"{file} is not what containerd would understand: {error}"
+        return None, f"{file} is not a valid containerd configuration: {error}"
 
 
 def _read_hosts(certs_dir: Path) -> tuple[HostsFile, ...] | None:
@@ -202,7 +231,7 @@ def _read_hosts_file(directory: str, path: Path) -> HostsFile:
         return HostsFile(directory, path, error=error.strerror or str(error))
     except (*TOML_ERRORS, TypeError, AttributeError) as error:
         return HostsFile(directory, path, error=str(error))
-    return HostsFile(directory, path, listed)
+    return HostsFile(directory, path, listed, has_server="server" in document)
 
 
 def _read_podman(path: Path) -> tuple[PodmanMirror, ...]:
@@ -276,14 +305,13 @@ async def _reach(name: str, address: str, port: int, use: str) -> Reach:
 
 async def _clock_offset_s(address: str, port: int) -> float | None:
     """By how much the clock of an HTTP server is ahead, to the second; None when it does not say."""
-    with suppress(OSError, TimeoutError, ValueError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        async with asyncio.timeout(CONNECT_S_MAX):
-            reader, writer = await asyncio.open_connection(address, port, limit=HEAD_BYTES_MAX)
-            try:
-                writer.write(f"HEAD /v2/ HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode())
-                head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
-            finally:
-                writer.close()
-        if date := re.search(r"^date: (.*?)\r?$", head, re.IGNORECASE | re.MULTILINE):
-            return parsedate_to_datetime(date[1]).timestamp() - time.time()
+    import aiohttp  # noqa: PLC0415 (agents load this module, but not aiohttp)
+
+    timeout = aiohttp.ClientTimeout(total=CONNECT_S_MAX)
+    with suppress(aiohttp.ClientError, TimeoutError, ValueError, KeyError):
+        async with (
+            aiohttp.ClientSession(timeout=timeout, max_field_size=HEAD_BYTES_MAX) as session,
+            session.head(f"{url_of(address, port)}/v2/") as response,
+        ):
+            return parsedate_to_datetime(response.headers["Date"]).timestamp() - time.time()
     return None

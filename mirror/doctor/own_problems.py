@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.doctor.checks import check_prefetching, check_store, check_switches
+from mirror.doctor.checks import check_prefetching, check_settings, check_store, check_switches
 from mirror.doctor.cluster_checks import check_members, check_secret
 from mirror.doctor.facts import Facts, Probe, Runtime
 from mirror.doctor.findings import Finding, Level
@@ -66,6 +66,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     facts = Facts("", now, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
                   hosts=None, probe=Probe(None))  # fmt: skip
     yield from check_switches(agent["mirroring"])
+    yield from check_settings(agent)
     yield from check_store(agent)
     yield from check_prefetching(agent)
     if agent["members"] or agent["alone"] or not agent["seeds"]:  # else it is joining
@@ -75,7 +76,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
         yield Finding(
             "secret",
             Level.WARNING,
-            f"Somebody is refused as a member: {reason}.",
+            f"The agent refuses a new member: {reason}.",
             "If it is one of your agents, it shares nothing with this cluster.",
-            "Give all nodes the same secret_file and the same setting `cluster`.",
+            "Use the same secret_file and the same `cluster` setting on all nodes.",
         )

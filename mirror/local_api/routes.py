@@ -107,12 +107,14 @@ def describe_node(
     rules: Callable[[], list[dict[str, Any]]] = list,
     alone: Callable[[], str] = str,
     not_prefetched: Callable[[], list[dict[str, str]]] = list,
+    settings_state: Callable[[], dict[str, Any]] = dict,
 ) -> Callable[[], dict[str, Any]]:
     """Tells what an agent is and knows of others, without any secret. `condition` is that of the registries.
 
     `refused` counts who was kept out as a peer; `switches` tells how the kill switches stand, here and everywhere;
     `rules` what counts for each registry (`mirror.access.overview`); `alone` why it knows nobody, if it should;
-    `not_prefetched` which configured images cannot be had, with the `reason`.
+    `not_prefetched` which configured images cannot be had, with the `reason`; `settings_state` is
+    `mirror.live_settings.LiveSettings.state`.
     """
 
     def describe() -> dict[str, Any]:
@@ -129,6 +131,8 @@ def describe_node(
             "mirroring": switches(),
             "store_answers": store.answering_since is not None,
             "containerd_socket": str(settings.containerd_socket),
+            "unseen_images": getattr(store, "unseen_images", ()),  # only containerd's store can miss images
+            "settings": settings_state(),
             "registry_ports": {each.registry: each.port for each in settings.registry_ports},
             "registries": rules(),
             "pin_bytes_max": settings.containerd_pin_bytes_max,

@@ -44,6 +44,7 @@ NEWEST: Final = (2, 4, 2)
 OLDEST: Final = "cri"
 OLDER: Final = "io.containerd.grpc.v1.cri"
 IMAGES: Final = "io.containerd.cri.v1.images"
+RUNTIME: Final = "io.containerd.cri.v1.runtime"
 
 
 class ConfigFileError(Exception):
@@ -71,6 +72,8 @@ class Effective:
     """The plugin's table that this containerd reads."""
     credentials_for: tuple[str, ...] = ()
     """Registries that it has credentials of its own for."""
+    snapshotters: tuple[str, ...] = ()
+    """The snapshotters that are set for pods, in general or for one runtime handler."""
 
 
 def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
@@ -136,6 +139,7 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
         files=tuple(path for path, _ in documents),
         table=table,
         credentials_for=tuple(sorted(_with_credentials(registry))),
+        snapshotters=_snapshotters(containerd_table, *(plugins.get(name) or {} for name in (RUNTIME, OLDER, OLDEST))),
     )
 
 
@@ -175,7 +179,7 @@ def _migrated(document: Table, version: Version) -> dict[str, Any]:
 
 
 _MOVED: Final = ("registry", "max_concurrent_downloads", "image_pull_with_sync_fs")
-_MOVED_WITH_RUNTIMES: Final = ("discard_unpacked_layers", "disable_snapshot_annotations")
+_MOVED_WITH_RUNTIMES: Final = ("discard_unpacked_layers", "disable_snapshot_annotations", "snapshotter")
 
 
 def _merged(first: Table, second: Table) -> dict[str, Any]:
@@ -201,6 +205,13 @@ def _pulls_itself(images: Table) -> bool:
         or int(images.get("max_concurrent_downloads", 3)) != 3
         or bool(images.get("image_pull_with_sync_fs"))
     )
+
+
+def _snapshotters(images: Table, *with_runtimes: Table) -> tuple[str, ...]:
+    handlers = list((images.get("runtime_platforms") or {}).values())
+    for plugin in with_runtimes:
+        handlers += ((plugin.get("containerd") or {}).get("runtimes") or {}).values()
+    return tuple(sorted({str(table["snapshotter"]) for table in (images, *handlers) if table.get("snapshotter")}))
 
 
 def _with_credentials(registry: Table) -> Iterator[str]:

@@ -5,15 +5,26 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import tomllib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from mirror.doctor.unpacking import has_igzip
 from mirror.runtimes.containerd_config import Effective, effective, load
 from mirror.runtimes.containerd_drop_in import disable, enable
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, start_agents
+from tests.integration.agents import (
+    COMMAND,
+    READY_TIMEOUT_S,
+    ROOT,
+    ROUTER_PORT,
+    Agent,
+    all_met,
+    eventually,
+    start_agents,
+)
 from tests.lab import Lab, Node
 from tests.lab.fetch_containerd import version
 from tests.lab.process import CommandError, run
@@ -74,7 +85,8 @@ async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
     (one, two), agents = cluster
     code, findings = await doctor(one)
     assert (code, levels(findings, "probe")) == (0, {"ok"}), findings
-    assert {level for check in findings for level in levels(findings, check)} == {"ok"}
+    assert {level for check in findings for level in levels(findings, check)} - {"hint"} == {"ok"}
+    assert (await doctor(one))[0] == 0, "the test pull leaves nothing to warn about"
     assert version() in findings["runtime"][0]["what"]
 
     # Its file still leads to the agent, but containerd does not read it.
@@ -163,6 +175,67 @@ async def test_an_agent_without_the_right_to_the_socket_and_without_a_zone_is_to
     assert f"cannot speak to containerd at {one.socket}" in said["what"]
     assert "SKVALLER_ZONE" in findings["zone"][0]["remedy"]
     assert "ermission denied" in agents[0].process.log()
+
+
+async def test_a_refused_settings_file_is_reported_while_the_agent_runs_and_after_it_stopped(
+    lab: Lab, tmp_path: Path
+) -> None:
+    file = tmp_path / "skvaller.toml"
+    file.touch()
+    (node,) = await lab.add_nodes(1)
+    (agent,) = await start_agents([node], await lab.add_registry("registry.test"), extra=("--config", str(file)))
+    file.write_text('[registries."registry.corp"]\nauthorise = "upstream"\n')
+
+    async def reported() -> bool:
+        return "PROBLEM: The settings file is refused" in await agent.command("status")
+
+    await eventually(reported, READY_TIMEOUT_S)
+    code, findings = await doctor(node)
+    assert (code, levels(findings, "settings")) == (2, {"problem"})
+    await agent.process.stop()
+    _, findings = await doctor(node, "--config", str(file))
+    assert "did you mean authorize?" in findings["settings"][0]["what"]
+    assert "Correct its settings file" in findings["agent"][0]["remedy"]
+
+
+async def test_the_agent_follows_a_moved_root_and_reports_a_fixed_directory_that_is_now_wrong(lab: Lab) -> None:
+    registry = await lab.add_registry("registry.test")
+    image = await registry.publish("lib/app:v1")
+    (node,) = await lab.add_nodes(1)
+    (agent,) = await start_agents([node], registry)
+    await change(node, f'root = "{node.directory}/root"', f'root = "{node.directory}/moved"')
+    await node.pull(image.name)
+
+    async def shared() -> bool:
+        found = await agent.probe(f"-/api/find?what={next(iter(image.layers()))}")
+        return bool(json.loads(found.removesuffix("200"))["holders"])
+
+    await eventually(shared, READY_TIMEOUT_S)
+    assert "store" not in (await doctor(node))[1]
+
+    await agent.process.stop()
+    agent = Agent(node, f"{node.address}:{ROUTER_PORT}", [registry], ("--containerd-content-dir", node.content_dir))
+    await agent.start()
+
+    async def logged() -> bool:
+        return "containerd.contentDir" in agent.process.log()
+
+    await eventually(logged, READY_TIMEOUT_S)
+    code, findings = await doctor(node)
+    assert (code, levels(findings, "store")) == (2, {"problem"})
+    assert image.name in findings["store"][0]["what"]
+
+
+@pytest.mark.parametrize("installed", [False, True])
+async def test_igzip_is_looked_for_on_the_path_of_containerd(lab: Lab, tmp_path: Path, installed: bool) -> None:
+    (node,) = await lab.add_nodes(1)
+    await node.containerd.stop()
+    if installed:
+        (tmp_path / "igzip").touch(0o755)
+    command = ["env", f"PATH={tmp_path}", str(shutil.which("containerd")), "-c", str(node.directory / "config.toml")]
+    node.containerd = node.process("containerd with a path", command)
+    await node.start()
+    assert has_igzip(node.socket) is installed
 
 
 async def test_a_containerd_without_its_cri_plugin_is_told(lab: Lab) -> None:

@@ -40,7 +40,7 @@ async def test_another_secret_is_named_on_both_sides(lab: Lab) -> None:
     await logged(second, f"alone: {first.node.address}:{ROUTER_PORT} has another secret")
     await logged(first, f"refused as a member: {second.node.address} does not show the secret")
     assert "PROBLEM: No other node is known" in await second.command("status")
-    assert f"warning: Somebody is refused as a member: {second.node.address}" in await first.command("status")
+    assert f"warning: The agent refuses a new member: {second.node.address}" in await first.command("status")
 
 
 async def test_another_cluster_name_is_named_on_both_sides(lab: Lab) -> None:

@@ -108,7 +108,7 @@ async def test_a_link_that_carries_next_to_nothing_is_named_on_both_sides(nodes:
     one, two = nodes
     await one.run("tc", "qdisc", "add", "dev", "eth0", *limit(NEXT_TO_NOTHING))
 
-    for node, what in ((one, f"gives less than 32 kB/s to {two.name}"), (two, f"come from {one.name}")):
+    for node, what in ((one, f"sends less than 32 kB/s to {two.name}"), (two, f"come from {one.name}")):
 
         async def found(node: Node = node, what: str = what) -> bool:
             await asyncio.sleep(4)  # until what the last look sent has passed
@@ -130,7 +130,7 @@ async def test_registries_that_are_slow_or_silent_are_named(lab: Lab) -> None:
     await agent.probe("v2/lib/app/manifests/v1?ns=gone.test")
     what = [each["what"] for each in await told(node, "registries")]
     assert any("gone.test did not answer" in each for each in what)
-    assert any(f"{registry.name} gave this node only" in each for each in what)
+    assert any(f"{registry.name} sent this node only" in each for each in what)
 
 
 async def test_lost_large_packets_are_named_on_both_sides_with_their_size(nodes: list[Node]) -> None:

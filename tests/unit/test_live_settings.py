@@ -104,6 +104,24 @@ async def test_a_setting_that_needs_a_restart_is_told(stage: Stage, caplog: pyte
     assert "peer_port has changed: that needs a restart" in caplog.text
 
 
+async def test_a_change_while_the_agent_starts_takes_effect(stage: Stage) -> None:
+    stage.write("mirroring = false\n")
+    async with stage.watching():
+        await soon(lambda: not stage.live.mirroring)
+
+
+async def test_the_state_names_what_is_not_in_effect_until_the_file_is_corrected(stage: Stage) -> None:
+    well = {"file": str(stage.file), "refused": "", "need_restart": []}
+    async with stage.watching():
+        assert stage.live.state() == well
+        stage.write('[registries."registry.corp"]\nauthorise = "upstream"\n')
+        await soon(lambda: "did you mean authorize?" in stage.live.state()["refused"])
+        stage.write('peer_port = 1234\nlog_level = "error"\n')
+        await soon(lambda: stage.live.state() == well | {"need_restart": ["peer_port"]})
+        stage.write("")
+        await soon(lambda: stage.live.state() == well)
+
+
 async def test_hosts_files_that_come_and_go_are_in_force_soon(stage: Stage) -> None:
     async with stage.watching():
         file = stage.hosts / "docker.io" / "hosts.toml"

@@ -87,6 +87,16 @@ class ContentDirectory:
         self._withdrew = False
         self._watched: _Watched | None = None
 
+    @property
+    def path(self) -> Path:
+        """The directory that holds `blobs`."""
+        return self._path
+
+    def move(self, path: Path) -> None:
+        """Read another directory from now on; `changes` reports the difference."""
+        self._path, self._blobs, self._listed = path, f"{path}/blobs", None
+        self._list_again()
+
     def lacks(self, digest: Digest) -> bool:
         """Whether it is known without a look at the disk that an object is not here: it was not told of, and the kernel
         has nothing more to tell."""
@@ -213,6 +223,9 @@ class ContentDirectory:
             reason,
             digest,
         )
+        self._list_again()
+
+    def _list_again(self) -> None:
         self._withdrew = True
         if self._quiet is not None and not self._quiet.expired():
             self._quiet.reschedule(0)

@@ -16,6 +16,7 @@ from mirror.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
 from mirror.stores.containerd.connection import Absence, connect
 from mirror.stores.containerd.content import ContentDirectory
+from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
 from mirror.stores.containerd.pins import Pins
 from mirror.stores.containerd.unpinned import Unpinned
@@ -61,6 +62,7 @@ class ContainerdStore:
         self._absence = Absence(settings.socket)
         self._names = ImageNames(settings.socket, settings.namespaces, settings.reconcile_interval_s, self._absence)
         self._directory: ContentDirectory | None = None
+        self._root: RootWatch | None = None
         self._manifests = ManifestsInMemory(time.monotonic)
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -100,16 +102,28 @@ class ContainerdStore:
         first answer. The tags of a containerd that is away are missing from the first batch, and come later.
         """
         directory = ContentDirectory(
-            self._settings.content_dir or await self._find_directory(), self._settings.reconcile_interval_s
+            self._settings.content_dir or await ask_directory(self._settings.socket, self._absence),
+            self._settings.reconcile_interval_s,
         )
         self._directory = directory
         pinning = self._pinning(directory)
+        root = self._root = RootWatch(
+            self._settings.socket, directory, self._absence, follow=self._settings.content_dir is None
+        )
         async with aclosing(directory.changes()) as content, aclosing(self._names.changes()) as names:
-            yield await anext(content) + await anext(names)
-            async with aclosing(_merged(content, names, _eventless(pinning.keep))) as batches:
+            listing = await anext(content) + await anext(names)
+            root.note(listing)
+            yield listing
+            async with aclosing(_merged(content, names, _eventless(pinning.keep), _eventless(root.run))) as batches:
                 async for batch in batches:
                     pinning.note(batch)
+                    root.note(batch)
                     yield batch
+
+    @property
+    def unseen_images(self) -> list[str]:
+        """Some images that containerd has and that are not in the content directory, which is then the wrong one."""
+        return self._root.unseen_images if self._root else []
 
     @property
     def keeps(self) -> bool:
@@ -208,17 +222,6 @@ class ContainerdStore:
         if self._settings.pin_bytes_max:
             return Pins(socket, namespaces, self._settings.pin_bytes_max, directory, self._absence)
         return Unpinned(socket, namespaces, directory, self._absence)
-
-    async def _find_directory(self) -> Path:
-        while True:
-            try:
-                async with connect(self._settings.socket) as containerd:
-                    directory = await containerd.content_directory()
-            except UnavailableError as reason:
-                await self._absence.wait(reason)
-            else:
-                self._absence.over()
-                return directory
 
 
 def _blob_content(file: int, size: int, request: Request) -> Content:

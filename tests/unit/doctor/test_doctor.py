@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tomllib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +15,8 @@ import pytest
 from mirror.cli import main
 from mirror.commands.doctor import finding_lines
 from mirror.doctor import Facts, Finding, Level, Places, diagnose, gather
-from mirror.doctor.facts import HostsFile, PodmanMirror, Probe, Reach, Runtime
-from mirror.runtimes.containerd_config import OLDER, ConfigFileError, Effective, effective, load
+from mirror.doctor.facts import PROBE_REGISTRY, HostsFile, PodmanMirror, Probe, Reach, Runtime
+from mirror.runtimes.containerd_config import IMAGES, OLDER, ConfigFileError, Effective, effective, load
 from mirror.runtimes.podman import DROP_IN, RegistriesConf, Review, configure
 from mirror.settings.registry_ports import RegistryPort
 from tests.serving import HOST, answering, free_port, scripted
@@ -193,14 +194,14 @@ WRONG: dict[str, tuple[Facts, str, Level, str, str]] = {
         "podman",
         Level.WARNING,
         "for docker.io: zzz.conf",
-        "configure again",
+        "`skvaller configure` again",
     ),
     "podman's files cannot be read": (
         replace(WELL, podman_review=Review("", error="registries.conf is not valid TOML")),
         "podman",
         Level.UNKNOWN,
         "not valid TOML",
-        "put the file right",
+        "correct the file",
     ),
     "a pull could not be tried": (
         replace(WELL, probe=Probe(None, "no agent")),
@@ -228,7 +229,7 @@ WRONG: dict[str, tuple[Facts, str, Level, str, str]] = {
         "config_path",
         Level.PROBLEM,
         "`mirrors`",
-        "in the place of `mirrors`",
+        "instead of `mirrors`",
     ),
     "another config_path": (
         replace(WELL, config=config(config_path=(Path("/else"),))),
@@ -434,7 +435,7 @@ WRONG: dict[str, tuple[Facts, str, Level, str, str]] = {
         replace(WELL, slow_from_here=("b",)),
         "rates",
         Level.WARNING,
-        "gives less than 32 kB/s to b",
+        "sends less than 32 kB/s to b",
         "ethtool",
     ),
     "a registry that does not answer": (
@@ -448,7 +449,7 @@ WRONG: dict[str, tuple[Facts, str, Level, str, str]] = {
         replace(WELL, agent=agent(slow_registries={"r.test": 200_000})),
         "registries",
         Level.WARNING,
-        "r.test gave this node only 200 kB/s",
+        "r.test sent this node only 200 kB/s",
         "cache",
     ),
     "no zone where others have one": (
@@ -464,6 +465,52 @@ WRONG: dict[str, tuple[Facts, str, Level, str, str]] = {
         Level.WARNING,
         "reg.example/a:1 cannot be prefetched: the disk is 80 % full",
         "skvaller prefetch",
+    ),
+    "a refused settings file": (
+        replace(WELL, agent=agent(settings={"refused": "a.toml, line 2: authorise", "need_restart": []})),
+        "settings",
+        Level.PROBLEM,
+        "a.toml, line 2",
+        "Correct the file",
+    ),
+    "a setting that needs a restart": (
+        replace(WELL, agent=agent(settings={"refused": "", "need_restart": ["zone"]})),
+        "settings",
+        Level.WARNING,
+        "need a restart: zone",
+        "Restart",
+    ),
+    "a wrong content directory": (
+        replace(WELL, agent=agent(unseen_images=["reg.example/a:1"])),
+        "store",
+        Level.PROBLEM,
+        "reg.example/a:1",
+        "containerd.contentDir",
+    ),
+    "K3s without a way back to the registry": (
+        replace(
+            WELL,
+            runtime=replace(RUNTIME, text="containerd 2.3.8-k3s1"),
+            hosts=(replace(hosts_file(URL), has_server=False),),
+        ),
+        "hosts",
+        Level.WARNING,
+        "never fall back",
+        'server = ""',
+    ),
+    "a snapshotter that downloads layers": (
+        replace(WELL, config=config(snapshotters=("overlayfs", "soci"))),
+        "snapshotter",
+        Level.WARNING,
+        "FastImagePull",
+        "Do not point it at the agent",
+    ),
+    "containerd 2 without igzip": (
+        replace(WELL, runtime=replace(RUNTIME, version=(2, 1, 9), has_igzip=False)),
+        "unpacking",
+        Level.HINT,
+        "igzip",
+        "isal",
     ),
     "a wrong clock": (
         replace(WELL, clock_offsets_s={"b": -90.0, "c": 1.0}),
@@ -482,6 +529,36 @@ def test_what_is_wrong_is_told_with_its_remedy(facts: Facts, check: str, level: 
     assert what in found[0].what
     assert remedy in found[0].remedy
     assert level is Level.UNKNOWN or (found[0].why and found[0].remedy)
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        replace(WELL, agent=agent(silent_registries={PROBE_REGISTRY: "no such name"})),
+        replace(WELL, agent=agent(settings={"refused": "", "need_restart": []}, unseen_images=[])),
+        replace(WELL, hosts=(replace(hosts_file(URL), has_server=False),)),
+        replace(WELL, config=config(snapshotters=("erofs", "zfs"))),
+        replace(WELL, runtime=replace(RUNTIME, has_igzip=False)),
+        replace(WELL, runtime=replace(RUNTIME, version=(2, 1, 9), has_igzip=None)),
+        replace(WELL, runtime=replace(RUNTIME, version=(2, 1, 9), has_igzip=True)),
+    ],
+)
+def test_what_only_resembles_a_fault_is_not_reported(facts: Facts) -> None:
+    assert {finding.level for finding in diagnose(facts)} == {Level.OK}
+
+
+@pytest.mark.parametrize(
+    ("version", "text"),
+    [
+        ((1, 7, 24), f'version = 2\n[plugins."{OLDER}".containerd]\nsnapshotter = "soci"'),
+        ((1, 7, 24), f'version = 2\n[plugins."{OLDER}".containerd.runtimes.kata]\nsnapshotter = "soci"'),
+        ((2, 1, 9), f'version = 2\n[plugins."{OLDER}".containerd]\nsnapshotter = "soci"\nruntimes.runc = {{}}'),
+        ((2, 1, 9), f'version = 3\n[plugins."{IMAGES}"]\nsnapshotter = "soci"'),
+        ((2, 1, 9), f'version = 3\n[plugins."{IMAGES}".runtime_platforms.kata]\nsnapshotter = "soci"'),
+    ],
+)
+def test_a_snapshotter_is_found_wherever_it_is_set(version: tuple[int, ...], text: str) -> None:
+    assert effective([(CONFIG.files[0], tomllib.loads(text))], version).snapshotters == ("soci",)
 
 
 def test_pinned_layers_and_a_cluster_without_zones_are_fine() -> None:

@@ -35,6 +35,8 @@ def test_an_agent_that_is_joining_is_not_blamed_yet() -> None:
         ({"members": [], "seeds": []}, "has no seeds"),
         ({"members": [], "alone": ALONE}, ALONE),
         ({"refused_by_peers": 3}, "refused 3 requests"),
+        ({"settings": {"refused": "line 2"}}, "settings file is refused: line 2"),
+        ({"unseen_images": ["reg.example/a:1"]}, "content directory: reg.example/a:1"),
         ({"conflicts": 1}, "has the name a too"),
         ({"refused": ("10.0.0.9 does not show the secret",)}, "10.0.0.9"),
     ],
