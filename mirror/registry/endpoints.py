@@ -45,7 +45,7 @@ from mirror.registry.request import (
     read_registry,
     read_request,
 )
-from mirror.registry.response import ContentResponse, describe
+from mirror.registry.response import NO_SCRIPTS, ContentResponse, describe
 from mirror.server.crowd import Crowd
 
 if TYPE_CHECKING:
@@ -249,6 +249,7 @@ def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Re
     Only control characters are left out, which some servers send and no server may (RFC 9110 section 5.5).
     """
     response = Response(body, status)
+    response.raw_headers += NO_SCRIPTS
     for name, value in headers:
         raw = _CONTROLS.sub(b"", value.encode(errors="surrogateescape"))
         response.raw_headers.append((name.lower().encode(), raw))

@@ -19,6 +19,7 @@ from mirror.content.cached_files import read_cached
 from mirror.content.pieces import FilePiece, SocketPiece, read_piece
 from mirror.content.source import MemoryBody
 from mirror.errors import PieceEndedError, UnavailableError
+from mirror.oci import OCTET_STREAM
 from mirror.peers.headers import GIVERS_HEADER, HOLDER_HEADER, LINEAGE_HEADER, SOURCE_HEADER, write_names
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 
@@ -37,6 +38,11 @@ log = logging.getLogger("mirror.content_response")
 _SOURCE, _HOLDER, _LINEAGE, _GIVERS = (
     name.lower().encode() for name in (SOURCE_HEADER, HOLDER_HEADER, LINEAGE_HEADER, GIVERS_HEADER)
 )
+NO_SCRIPTS: Final = (
+    (b"content-security-policy", b"sandbox; default-src 'none'"),
+    (b"x-content-type-options", b"nosniff"),
+)
+"""For responses whose media type a registry chose: the client port is also the origin of the live page and its API."""
 COPIED_BYTES_MAX: Final = 32 * 1024
 """A file of at most this size is copied behind the head, if it is in memory: that takes fewer calls than to move it."""
 
@@ -216,6 +222,8 @@ def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, by
         (b"etag", b'"%b"' % digest),
         (b"accept-ranges", b"bytes"),
     ]
+    if descriptor.media_type != OCTET_STREAM:
+        headers += NO_SCRIPTS
     if length is not None:
         headers.append((b"content-length", b"%d" % length))
     return headers
