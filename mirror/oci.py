@@ -28,6 +28,10 @@ NAME_CHARACTERS_MAX: Final = 255
 DOCKER_HUB: Final = "docker.io"
 RANGE_DIGITS_MAX: Final = 18
 
+JSON_VALUES_MAX: Final = 250_000
+"""In a manifest or an image configuration. 4 MiB of real descriptors have about 150,000, and 4 MiB of empty ones would
+take hundreds of megabytes to parse."""
+
 OCI_INDEX: Final = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 DOCKER_LIST: Final = "application/vnd.docker.distribution.manifest.list.v2+json"
@@ -269,6 +273,13 @@ def is_manifest_type(text: str) -> bool:
     return _MANIFEST_TYPE.fullmatch(text) is not None
 
 
+def check_json_size(data: bytes) -> bytes:
+    """Return a document unparsed, or raise ValueError if it may have more than `JSON_VALUES_MAX` values."""
+    if len(data) > JSON_VALUES_MAX and sum(map(data.count, b",[{")) > JSON_VALUES_MAX:
+        raise ValueError(f"it has more than {JSON_VALUES_MAX:,} JSON values")
+    return data
+
+
 def manifest_media_type(data: bytes) -> str | None:
     """The media type of a manifest from its own bytes, or None when they are no manifest.
 
@@ -276,7 +287,7 @@ def manifest_media_type(data: bytes) -> str | None:
     from its shape, as image-spec's "Compatibility" notes tell the two apart.
     """
     try:
-        document = json.loads(data)
+        document = json.loads(check_json_size(data))
     except (ValueError, RecursionError):
         return None
     if not isinstance(document, dict):

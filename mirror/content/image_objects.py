@@ -9,7 +9,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.manifest import Described, descriptors
-from mirror.content.platforms import is_for_here
+from mirror.content.platforms import best_first
 from mirror.content.source import Request, read_all
 from mirror.errors import SourceError
 from mirror.oci import MANIFEST_BYTES_MAX, Digest, Kind, Repository
@@ -29,7 +29,7 @@ async def image_objects(store: Source, digest: Digest) -> dict[Digest, int] | No
         return None
     images = [each for each in listed if each.kind is Kind.MANIFEST][:CHILDREN_MAX]
     # A client may have fetched the manifests for other platforms too, without their layers.
-    for chosen in [[each for each in images if is_for_here(each.descriptor)], images] if images else []:
+    for chosen in [best_first(images)[:1], images] if images else []:
         found = [objects for each in chosen if (objects := await _read(store, each.digest)) is not None]
         if found:
             return _sizes(list(chain.from_iterable(found)))

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from mirror.oci import Digest, InvalidReferenceError, Kind
+from mirror.oci import Digest, InvalidReferenceError, Kind, check_json_size
 
 
 class Listed(NamedTuple):
@@ -54,8 +54,8 @@ def listed(manifest: bytes) -> list[Listed]:
 
 
 def descriptors(manifest: bytes) -> list[Described]:
-    """The same, with what their descriptors say. Raises ValueError for what is no JSON object."""
-    document = orjson.loads(manifest)
+    """The same, with what their descriptors say. Raises ValueError unless it is a JSON object within the limit."""
+    document = orjson.loads(check_json_size(manifest))
     if not isinstance(document, dict):
         raise ValueError("it is no JSON object")
     found = [("config", document.get("config"))]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from mirror.content.manifest import descriptors
-from mirror.oci import MANIFEST_BYTES_MAX
+from mirror.oci import MANIFEST_BYTES_MAX, check_json_size
 from mirror.stores.containerd.client import NewContent
 from mirror.stores.containerd.names import SOURCE_LABEL
 
@@ -61,7 +61,7 @@ async def put_layers(containerd: Containerd, namespace: str, lease: str, agent: 
     listed = descriptors(manifests[-1].data)
     layers = [each for each in listed if each.role == "layer"]
     for config in listed:
-        if config.role == "config" and (config.size or 0) <= MANIFEST_BYTES_MAX:
+        if config.role == "config" and 0 < (config.size or 0) <= MANIFEST_BYTES_MAX:
             data = b"".join([chunk async for chunk in agent.read(config.digest)])
             await put(config.role, config.digest, config.size, partial(_from, data))
             # Where containerd deletes layers that it has unpacked, it does not fetch them again for another image.
@@ -92,7 +92,7 @@ def chain_ids(config: bytes) -> list[str]:
 
     Source: OCI image-spec 1.1, config.md, "Layer ChainID".
     """
-    document = orjson.loads(config)
+    document = orjson.loads(check_json_size(config))
     rootfs = document.get("rootfs") if isinstance(document, dict) else None
     layers = rootfs.get("diff_ids") if isinstance(rootfs, dict) else None
     if not isinstance(layers, list):

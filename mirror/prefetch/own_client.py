@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from mirror.content.http_response import OPENED, read_descriptor, reason
 from mirror.content.manifest import descriptors
-from mirror.content.platforms import is_for_here
+from mirror.content.platforms import best_first
 from mirror.content.source import Request, read_all, read_chunks
 from mirror.content.streamed_body import open_streamed
 from mirror.errors import UnavailableError
@@ -88,7 +88,7 @@ class OwnConnection:
         images = [each for each in descriptors(data) if each.kind is Kind.MANIFEST]
         if not images:
             return [Manifest("manifest", root.digest, data)]
-        chosen = next((each for each in images if is_for_here(each.descriptor)), None)
+        chosen = next(iter(best_first(images)), None)
         if chosen is None:
             raise PullFailedError("it does not exist for this node's platform")
         return [

@@ -37,7 +37,7 @@ from mirror.content.source import MemoryBody, ObservedBody
 from mirror.content.streamed_body import open_streamed, read_whole
 from mirror.content.verification import open_verified, read_manifest_type
 from mirror.errors import CorruptError, RefusedError, SourceError, UnavailableError, UnusableError
-from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Descriptor, Digest, Kind
+from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Descriptor, Digest, Kind, check_json_size
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import is_basic, read_token
 from mirror.upstream.client import Client, RedirectError, without
@@ -147,6 +147,8 @@ class Upstream:
         registry = request.repository.registry
         if isinstance(content.body, MemoryBody):  # all came, and those behind treat it as what is in memory
             self._fetched(registry, len(content.body.data))
+            if request.kind is Kind.MANIFEST:
+                _check_manifest(request, content.body.data)
         else:
             content.body = _CountedBody(content.body, self._fetched, self.condition, registry)
         return content
@@ -354,6 +356,14 @@ class Upstream:
             raise failure(f"{registry} does not answer: {reason(error)}") from error
         self.condition.answered(registry)
         return response
+
+
+def _check_manifest(request: Request, data: bytes) -> None:
+    """Refuse a manifest that is too expensive to parse. No other source has a better one, so the client falls back."""
+    try:
+        check_json_size(data)
+    except ValueError as error:
+        raise UnusableError(f"the manifest {request.reference} is not mirrored: {error}") from error
 
 
 def _not_allowed(registry: str) -> UnavailableError:

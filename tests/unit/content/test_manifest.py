@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 
 import pytest
 
 from mirror.content.manifest import Listed, listed
-from mirror.oci import Digest, Kind
+from mirror.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind, manifest_media_type
 
 LAYER, CONFIG = Digest.of(b"layer"), Digest.of(b"config")
 
@@ -41,3 +42,22 @@ def test_what_makes_no_sense_lists_nothing(document: bytes) -> None:
 def test_a_size_that_cannot_be_is_none(size: object) -> None:
     document = json.dumps({"layers": [{"digest": str(LAYER), "size": size}]}).encode()
     assert [each.size for each in listed(document)] == [None]
+
+
+@pytest.mark.parametrize("entry", [b"{}", b"[]", b"0", b"[" * 500 + b"]" * 500], ids=["{}", "[]", "0", "nested"])
+def test_a_manifest_of_very_many_entries_is_not_parsed(entry: bytes) -> None:
+    entries = b",".join([entry] * (4_000_000 // (len(entry) + 1)))
+    data = b'{"config":{"digest":"%b"},"layers":[%b]}' % (str(CONFIG).encode(), entries)
+    tracemalloc.start()
+    try:
+        assert (listed(data), manifest_media_type(data)) == ([], None)
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_limit_is_above_what_real_descriptors_can_fill() -> None:
+    layer = {"mediaType": "application/x", "digest": str(LAYER), "size": 1, "annotations": {"title": "a.bin"}}
+    count = MANIFEST_BYTES_MAX // len(json.dumps(layer, separators=(",", ":")))
+    data = json.dumps({"config": {}, "layers": [layer] * count}).encode()
+    assert (len(listed(data)), manifest_media_type(data)) == (count, OCI_MANIFEST)

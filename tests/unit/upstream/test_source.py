@@ -17,8 +17,8 @@ import trustme
 from mirror.content import verification
 from mirror.content.listings import ListingRequest
 from mirror.content.source import Request, read_all
-from mirror.errors import CorruptError, RefusedError, UnavailableError
-from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
+from mirror.errors import CorruptError, RefusedError, UnavailableError, UnusableError
+from mirror.oci import JSON_VALUES_MAX, MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
 from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
@@ -660,3 +660,10 @@ async def test_a_refusal_after_a_redirect_names_the_host_that_sent_it() -> None:
                     with pytest.raises(RefusedError) as refusal:
                         await upstream.open(Request(repository, Kind.BLOB, DIGEST))
                     assert dict(refusal.value.headers).get(REDIRECTED_HEADER) == named
+
+
+async def test_a_manifest_of_too_many_entries_is_refused_with_the_limit() -> None:
+    data = b'{"layers":[' + b"{}," * JSON_VALUES_MAX + b"{}]}"
+    async with scripted(answering("200 OK", [TYPE], data)) as server, upstream_at(server.url) as upstream:
+        with pytest.raises(UnusableError, match="250,000 JSON values"):
+            await upstream.open(wanted(Digest.of(data), kind=Kind.MANIFEST))
