@@ -34,6 +34,7 @@ from mirror.access.offline_listings import KnownLists
 from mirror.access.overview import rules_in_force
 from mirror.access.provenance import Provenance
 from mirror.access.tags import Tags
+from mirror.cluster.encryption import log_unencrypted_members
 from mirror.cluster.index import BATCHES, PEER_PORT, PEER_TLS, PIECES, PROTECTS, Cluster
 from mirror.cluster.keys import content_key, group_of
 from mirror.cluster.refusals import Refusals
@@ -224,6 +225,7 @@ async def run_agent(
                 for each in (
                     node.run(),
                     exchange_rules(live, cluster),
+                    log_unencrypted_members(node),
                     joining.watch(),
                     bootstrap.met.watch(node.members),
                 )
@@ -677,7 +679,7 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     """The port for other nodes: what this one has, and what is in flight here."""
     settings, face = agent.settings, agent.metrics.face("peer")
     holdings = sources.holdings
-    switched = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy)
+    switched = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
     given: Source = Paced(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
     around = Surroundings(

@@ -100,9 +100,9 @@ class Admission:
 
 
 class Switched:
-    """What other members are given: as long as anything is mirrored, and of a protected registry those that keep to it.
+    """Serves peers while mirroring is on, and objects of a protected registry only to peers that protect it too.
 
-    Whose an object is `mirror.access.provenance` looks at, behind this.
+    `source` includes objects in flight. `store` has only stored ones, behind `mirror.access.provenance`.
     """
 
     def __init__(self, source: Source, policy: Callable[[], Policy], store: PromptSource | None = None) -> None:

@@ -106,6 +106,19 @@ def check_secret(facts: Facts) -> Iterator[Finding]:
         )
 
 
+def check_encryption(facts: Facts) -> Iterator[Finding]:
+    """Does a node with TLS download from members without it?"""
+    if names := (facts.agent or {}).get("unencrypted_members"):
+        more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+        yield Finding(
+            "tls",
+            Level.WARNING,
+            f"This node has TLS, and these members do not: {', '.join(names[:NAMED_MAX])}{more}.",
+            "Downloads from them are not encrypted, and they cannot download from this node.",
+            "Set peer_certificate, peer_key and peer_authority on every node (in the chart: peerTlsSecret).",
+        )
+
+
 def check_registries(facts: Facts) -> Iterator[Finding]:
     """Do all members mean the same registries by their names?"""
     if not facts.unknown_images:
@@ -265,6 +278,7 @@ def check_clock(facts: Facts) -> Iterator[Finding]:
 CLUSTER_CHECKS: Final = (
     check_members,
     check_secret,
+    check_encryption,
     check_registries,
     check_ports,
     check_ports_here,

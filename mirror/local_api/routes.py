@@ -31,6 +31,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 from starlette.routing import Route
 
+from mirror.cluster.encryption import unencrypted_members
 from mirror.cluster.index import PEER_PORT
 from mirror.errors import SourceError, UnavailableError, without_credentials
 from mirror.local_api.explain import without_answer
@@ -139,6 +140,7 @@ def describe_node(
             "time": time.time(),
             "me": _member(node.me),
             "members": [_member(member) | {"suspect": node.ranked_last(member.name)} for member in node.members()],
+            "unencrypted_members": unencrypted_members(node),
             "alone": alone(),
             "not_prefetched": not_prefetched(),
             "refused_connections": counters.refused_connections,

@@ -47,10 +47,11 @@ class Imitation:
     private: ClassVar[bool] = False
     """Whether only `USER` may pull."""
 
-    def __init__(self, host: str, port: int) -> None:
-        self.url, self.storage_url = f"http://{host}:{port}", f"http://{host}:{port + 1}"
+    def __init__(self, host: str, port: int, storage_port: int | None = None) -> None:
+        storage_port = storage_port or port + 1
+        self.url, self.storage_url = f"http://{host}:{port}", f"http://{host}:{storage_port}"
         self.exchanges: list[Exchange] = []
-        self._place = host, port
+        self._place = host, port, storage_port
         self._objects: dict[Digest, bytes] = {}
         self._tags: dict[tuple[str, str], Digest] = {}
         self._tokens: set[str] = set()
@@ -58,8 +59,8 @@ class Imitation:
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Imitation:
-        host, port = self._place
-        for answer, place in ((self._answer, port), (self._answer_storage, port + 1)):
+        host, port, storage_port = self._place
+        for answer, place in ((self._answer, port), (self._answer_storage, storage_port)):
             app = web.Application()
             app.router.add_route("*", "/{path:.*}", answer)
             # Long tokens make long lines: as much as real ones take.

@@ -25,8 +25,8 @@ class Zot(Imitation):
 
     name = "zot.corp.example"
 
-    def __init__(self, host: str, port: int) -> None:
-        super().__init__(host, port)
+    def __init__(self, host: str, port: int, storage_port: int | None = None) -> None:
+        super().__init__(host, port, storage_port)
         self._fetched: set[Digest] = set()
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:

@@ -1,0 +1,95 @@
+"""No client gets what the registry would not serve it, whichever kind of registry it is and however it says no.
+
+The real authorization and HTTP client run against every imitation. The setting is the worst case: the rule says
+`unreachable = "open"`, every object is in flight and so has no owner, and Bob's manifest lists Alice's layers.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from itertools import product
+
+import pytest
+
+from mirror.access.authorization import Authorization
+from mirror.access.policy import Authorize, Policy, RegistryPolicy, Unreachable
+from mirror.content.listings import ListingRequest
+from mirror.content.source import Content, FirstOf, MemoryBody, Request
+from mirror.errors import SourceError, UnavailableError
+from mirror.oci import ACCEPT, OCI_MANIFEST, Descriptor, Digest, Kind, Repository, Tag
+from mirror.upstream.endpoints import Endpoint, Registries
+from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
+from tests.lab.registries import KINDS, zot
+from tests.lab.registries.projects import ANSWERS_TO_STRANGERS, PAGE, Projects, with_projects
+from tests.serving import HOST, free_port
+
+NAME = "registry.corp"
+ALICE, BOB = "Basic alice", "Basic bob"
+POLICY = Policy({NAME: RegistryPolicy(authorize=Authorize.UPSTREAM, unreachable=Unreachable.OPEN)})
+LAYERS = {"alice/app": [b"a" * len(PAGE), b"a" * 2 * HASHED_BYTES_MAX], "bob/app": [b"b"]}
+
+
+def publish(registry: Projects) -> list[tuple[Kind, bytes]]:
+    registry.readers = {"alice/app": ALICE, "bob/app": BOB}
+    objects, layers = [], []
+    for repository, blobs in LAYERS.items():
+        layers += [{"digest": str(registry.push(repository, each)), "size": len(each)} for each in blobs]
+        manifest = json.dumps({"mediaType": OCI_MANIFEST, "config": {}, "layers": layers}).encode()
+        registry.push(repository, manifest, "v1")
+        objects += [(Kind.MANIFEST, manifest), *((Kind.BLOB, each) for each in blobs)]
+    return objects
+
+
+def upstream_of(registry: Projects) -> Upstream:
+    return Upstream(Registries({NAME: (Endpoint(registry.url),), "storage.corp": (Endpoint(registry.storage_url),)}))
+
+
+def authorization_by(upstream: Upstream) -> Authorization:
+    return Authorization(upstream, lambda: POLICY, clock=lambda: 0.0, key=b"k", stored=FirstOf([]))
+
+
+async def is_served(authorization: Authorization, repository: str, client: str | None, kind: Kind, data: bytes) -> bool:
+    request = Request(Repository(NAME, repository), kind, Digest.of(data), accept=ACCEPT, authorization=client)
+    try:
+        await authorization.check(request)
+    except SourceError:
+        return False
+    descriptor = Descriptor(OCI_MANIFEST, request.digest, len(data))
+    await authorization.listing(request, Content(descriptor, range(len(data)), MemoryBody(data), "peer"))
+    return True
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+async def test_a_client_gets_exactly_what_the_registry_would_serve_it(kind, monkeypatch):
+    monkeypatch.setattr(zot, "FETCHING_S", 0)
+    chance = random.Random(kind.name)
+    async with with_projects(kind)(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
+        requests = list(product(LAYERS, [ALICE, BOB, None], publish(registry)))
+        authorization = authorization_by(upstream)
+        for repository, client, (role, data) in chance.sample(requests * 2, 2 * len(requests)):
+            registry.to_strangers = chance.choice(list(ANSWERS_TO_STRANGERS))
+            may = client == registry.readers[repository] and Digest.of(data) in registry.has[repository]
+            served = await is_served(authorization, repository, client, role, data)
+            assert served == may, (registry.to_strangers, client, repository, data[:40])
+
+
+@pytest.mark.parametrize("answer", ANSWERS_TO_STRANGERS)
+async def test_no_answer_to_a_stranger_opens_the_registry_but_an_outage_does(answer):
+    repository = Repository(NAME, "alice/app")
+    async with Projects(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
+        objects, authorization = publish(registry), authorization_by(upstream)
+        registry.to_strangers = answer
+        for client, (role, data) in product([BOB, None], objects):
+            assert not await is_served(authorization, repository.name, client, role, data)
+        with pytest.raises(SourceError) as failure:
+            await authorization.resolve(Request(repository, Kind.MANIFEST, Tag("v1")))
+        failures = [failure.value]
+        try:
+            await upstream.list(ListingRequest(repository))
+        except SourceError as error:
+            failures.append(error)
+        for error in failures:
+            assert not (isinstance(error, UnavailableError) and authorization.admits_unasked(repository, None, error))
+        await registry.stop()
+        assert await is_served(authorization, repository.name, None, *objects[0])
