@@ -14,16 +14,16 @@ const CHARTS = [
   ["Index lag", (now) => now.index.lag_seconds, (lag) => `${lag.toFixed(1)} s`],
 ];
 const MEANING = {
-  duplicates: "what redundancy costs: deltas that were known already",
-  gaps: "something before a message was lost",
+  duplicates: "deltas that this node already had",
+  gaps: "times that a message was missing",
   syncs: "comparisons with another node that found a difference",
   audit_mismatches: "repaired contradictions; more than 0 is a defect",
-  suspicions: "nodes that this one suspected by itself",
-  refutations: "times that this node was suspected, and denied it",
+  suspicions: "nodes that this node suspected of failing",
+  refutations: "times that this node refuted a suspicion",
   downs: "nodes that went down",
-  rebases: "nodes that restarted with content that was known",
-  refused_connections: "without the cluster's secret",
-  conflicts: "nodes of this node's name",
+  rebases: "nodes that restarted with unchanged content",
+  refused_connections: "connections without the cluster secret",
+  conflicts: "other nodes with this node's name",
 };
 
 export class Gossip {

@@ -52,7 +52,7 @@ export class ImageList {
     ]);
     const place = byId("image-list");
     if (found.length) redraw(place, table("Images", heads, rows));
-    else redraw(place, element("p", { class: "empty" }, this.#images.length ? "No image has such a name." : "No node has an image yet."));
+    else redraw(place, element("p", { class: "empty" }, this.#images.length ? "No matching images." : "No node has an image yet."));
     this.#showPages(start, found.length);
   }
 

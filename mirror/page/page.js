@@ -1,5 +1,6 @@
 // The live page of an agent. It listens to the agent's feed and asks its local API, on its own origin and nowhere else.
 
+import { Throughput, showLatestPulls } from "./activity.js";
 import { byId, durationText, element, numberText, sizeText } from "./dom.js";
 import { Gossip } from "./gossip.js";
 import { ImageList } from "./images.js";
@@ -19,6 +20,7 @@ const PREFETCH_MS = 2000;
 const SIZES_MS = 1000; // while there are images whose size comes to be known
 
 const gossip = new Gossip();
+const throughput = new Throughput();
 const OBJECT_S = 8; // a slow client takes nothing for seconds, until the kernel has room for more
 const rates = new Rates(OBJECT_S);
 const given = new Rates();
@@ -64,6 +66,7 @@ function listen() {
   });
   on("pulls", (pulls) => {
     state.pulls = [...pulls, ...state.pulls.filter((old) => old.number < pulls.at(-1).number)].slice(0, PULLS_KEPT);
+    showLatestPulls(byId("latest-pulls"), state.pulls);
     if (state.view === "pulls") show();
   });
   feed.addEventListener("error", () => {
@@ -96,6 +99,8 @@ function showProblems(problems) {
 function takeStatus(status) {
   state.status = status;
   gossip.note(status);
+  throughput.note(status);
+  throughput.show(byId("throughput"));
   const who = byId("who");
   who.replaceChildren(element("b", {}, status.name), ` · cluster ${status.cluster}${status.zone ? ` · zone ${status.zone}` : ""} · ${status.version} · up ${durationText(status.uptime_s)}`);
   document.title = `${status.name} – Skvaller`;
@@ -115,7 +120,7 @@ function showTiles(status) {
   const pulls = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${numberText(whose.pulls)} pulls` : "");
   const { here, cluster, told, nodes } = state.savings ?? {};
   const tiles = [
-    ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all well"],
+    ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all healthy"],
     ["Saved on this node", saved(here), pulls(here)],
     ["Saved in the cluster", saved(cluster), pulls(cluster) + (told < nodes ? `, on ${numberText(told)} nodes` : "")],
     ["To the runtime now", `${sizeText(toRuntime)}/s`, `${sizeText(toPeers)}/s to other nodes`],
@@ -171,7 +176,7 @@ async function find(what) {
   byId("explained").replaceChildren();
   showFound(byId("found"), found, find, async (image) => {
     const place = byId("explained");
-    place.textContent = "asking…";
+    place.textContent = "Loading…";
     showExplained(place, await ask("explain", { image }), watch);
     place.scrollIntoView({ block: "nearest" });
   });
@@ -270,5 +275,6 @@ byId("legend").append(...["alive", "suspect", "down", "left"].map((name) => elem
 
 theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("theme") : "system");
 choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
+showLatestPulls(byId("latest-pulls"), []);
 listen();
 for (const look of [lookAtHerd, lookAtSavings, lookAtImages, lookAtPrefetching]) keepLooking(look);

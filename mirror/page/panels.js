@@ -50,13 +50,13 @@ export function showFound(place, found, choose, explain) {
   if (!found) return place.replaceChildren();
   if (found.error) return place.replaceChildren(element("p", { class: "error" }, found.error));
   const image = found.images.length === 1 ? found.images[0] : null;
-  place.replaceChildren(element("h2", {}, image ? image.name : found.digest ? shortDigest(found.digest) : `Images with “${found.what}”`));
+  place.replaceChildren(element("h2", {}, image ? image.name : found.digest ? shortDigest(found.digest) : `Images matching “${found.what}”`));
   if (found.digest) {
     place.append(facts([
       [image ? "Manifest" : "Digest", element("code", {}, found.digest)],
       ["On", `${numberText(found.holders.length)} ${found.holders.length === 1 ? "node" : "nodes"}`],
     ]));
-    if (image) place.append(element("p", {}, element("button", { type: "button", onclick: () => explain(`${image.name.replace(/:[^:/]*$/, "")}@${found.digest}`) }, "Its objects")));
+    if (image) place.append(element("p", {}, element("button", { type: "button", onclick: () => explain(`${image.name.replace(/:[^:/]*$/, "")}@${found.digest}`) }, "Show objects")));
   } else if (found.images.length) {
     place.append(element("ul", { class: "choices" }, ...found.images.map((each) => element("li", {}, element("button", { type: "button", onclick: () => choose(each.name) }, each.name, element("span", {}, `${numberText(each.holders)} nodes`))))));
   } else {
@@ -76,7 +76,7 @@ export function showExplained(place, explained, watch) {
     [badge(part.source), part.source === "peer" ? ` ${part.candidates[0].name}` : null],
     part.error || part.why,
   ]);
-  const heads = ["Object", "Digest", number("Size"), number("Other nodes"), "Would come from", { text: "Because", kind: "why" }];
+  const heads = ["Object", "Digest", number("Size"), number("Other nodes"), "Would come from", { text: "Reason", kind: "why" }];
   place.replaceChildren(table("Objects of the image", heads, rows));
 }
 
@@ -125,32 +125,32 @@ export function showTransfers(place, transfers, me, rates, watch) {
       element("ul", {}, element("li", {}, here, element("ul", {}, ...children))));
   });
   rates.forget();
-  redraw(place, ...(trees.length ? trees : [element("p", { class: "empty" }, "Nothing moves through this node now.")]));
+  redraw(place, ...(trees.length ? trees : [element("p", { class: "empty" }, "This node has no transfers now.")]));
 }
 
 const HERD_ROWS = 200; // drawn; of more nodes it is said how many there are
 
 function watchButton(key, onclick) {
-  return element("button", { type: "button", class: "watch", "data-key": key, onclick }, "Watch the herd");
+  return element("button", { type: "button", class: "watch", "data-key": key, onclick }, "Show all nodes");
 }
 
 /** All nodes that take an object now, each below the one that gives it the bytes. `leave` ends the watching. */
 export function showHerd(place, watched, herd, rates, leave) {
   const close = element("button", { type: "button", class: "watch", "data-key": "close", onclick: leave }, "Close");
-  const head = element("h2", {}, "The herd of ", watched.name, " ", element("code", { title: watched.digest }, shortDigest(watched.digest)), " ", close);
+  const head = element("h2", {}, "Nodes pulling ", watched.name, " ", element("code", { title: watched.digest }, shortDigest(watched.digest)), " ", close);
   redraw(place, element("div", { class: "tree herd" }, head, ...herdParts(herd, rates)));
 }
 
 function herdParts(herd, rates) {
-  if (!herd) return [element("p", { class: "empty" }, "asking the nodes…")];
+  if (!herd) return [element("p", { class: "empty" }, "Asking the nodes…")];
   if (herd.error) return [element("p", { class: "error" }, herd.error)];
   const taking = herd.nodes.filter((node) => node.taking);
   if (!taking.length) return [element("p", { class: "empty" }, "No node is fetching it now.")];
   const done = taking.reduce((sum, node) => sum + node.done, 0);
   const many = taking.length === 1 ? "node fetches" : "nodes fetch";
-  const about = `${numberText(taking.length)} ${many} it, ${Math.round((100 * done) / (taking.length * herd.size || 1))} % on average. Each is below the one that gives it the bytes.`;
+  const about = `${numberText(taking.length)} ${many} it, ${Math.round((100 * done) / (taking.length * herd.size || 1))} % on average. Each node is listed below its source.`;
   const parts = [element("p", { class: "about" }, about), herdTree(herd, rates)];
-  const notes = [[herd.nodes.length - HERD_ROWS, "more are not drawn"], [herd.unasked, "could not be asked in time"]];
+  const notes = [[herd.nodes.length - HERD_ROWS, "are not shown"], [herd.unasked, "did not answer in time"]];
   for (const [count, what] of notes) if (count > 0) parts.push(element("p", { class: "empty" }, `${numberText(count)} nodes ${what}.`));
   return parts;
 }
@@ -180,13 +180,13 @@ function herdRow(node, size, rates) {
   const name = [element("b", {}, node.name), node.zone ? ` ${node.zone}` : ""];
   if (node.in_pieces?.length) name.push(element("span", { class: "why" }, ` in pieces from ${node.in_pieces.join(", ")}`));
   if (node.taking) return flow(node.giver ? name : [...name, " ", badge("upstream")], node.done, size, rates.of(node.name, node.done));
-  const why = node.held ? "has it" : node.answers ? "no more is known" : "was not asked, or does not answer";
+  const why = node.held ? "has it" : node.answers ? "status unknown" : "was not asked, or does not answer";
   return element("div", { class: "flow" }, element("span", {}, ...name), element("span", { class: "why" }, why));
 }
 
 export function showPulls(place, pulls, text, withPeers) {
   const wanted = pulls.filter((pull) => (withPeers || pull.face === "client") && matches(pull, text)).slice(0, PULLS_SHOWN);
-  if (!wanted.length) return place.replaceChildren(element("p", { class: "empty" }, "Nothing was pulled yet, or nothing like that."));
+  if (!wanted.length) return place.replaceChildren(element("p", { class: "empty" }, "No matching pulls."));
   const rows = [];
   let group = null;
   for (const pull of wanted) {
@@ -198,7 +198,7 @@ export function showPulls(place, pulls, text, withPeers) {
     group.at = pull.at;
     rows.push(pullRow(pull));
   }
-  const heads = ["Time", "Object", "From", { text: "Why there", kind: "why" }, number("Bytes"), number("First byte"), number("In all")];
+  const heads = ["Time", "Object", "From", { text: "Reason", kind: "why" }, number("Bytes"), number("First byte"), number("Duration")];
   place.replaceChildren(table("Recent pulls", heads, rows));
 }
 
@@ -208,7 +208,7 @@ function pullRow(pull) {
     element("span", { title: `request ${pull.id}` }, timeText(pull.at)),
     [pull.kind.replace(/s$/, ""), " ", element("code", { title: pull.digest }, shortDigest(pull.digest))],
     [badge(pull.source), pull.holder ? ` ${pull.holder}` : null],
-    why + (pull.complete ? "" : " (broke off)"),
+    why + (pull.complete ? "" : " (interrupted)"),
     sizeText(pull.bytes),
     durationText(pull.seconds),
     durationText(pull.duration_s),
@@ -221,7 +221,7 @@ function matches(pull, text) {
 
 export function showSettings(place, settings) {
   const rows = settings.map((each) => [element("code", {}, each.name), element("code", {}, settingText(each.value)), each.help]);
-  place.replaceChildren(table("Settings", [{ text: "Setting", kind: "key" }, "Value", { text: "What it means", kind: "why" }], rows));
+  place.replaceChildren(table("Settings", [{ text: "Setting", kind: "key" }, "Value", { text: "Meaning", kind: "why" }], rows));
 }
 
 function settingText(value) {

@@ -4,7 +4,7 @@ import { bar, durationText, element, numberText, redraw, sizeText } from "./dom.
 import { table } from "./table.js";
 
 const ROWS = 200; // drawn; of more nodes it is said how many there are
-const HEADS = ["Node", "State", { text: "How far", kind: "why" }];
+const HEADS = ["Node", "State", { text: "Progress", kind: "why" }];
 const ENDED = new Set(["present", "done"]);
 
 /** `view` is what the local API tells of prefetching, `me` this node's name. Draws nothing where there is nothing. */
@@ -20,8 +20,8 @@ export function showPrefetching(place, view, me) {
     const done = `${numberText(nodes.length - open.length)} of ${numberText(nodes.length)} nodes have it`;
     return [{ group: `${image}: ${done}${slowest ? `, the slowest fetched it in ${durationText(slowest)}` : ""}` }, ...open.map(nodeRow)];
   });
-  const more = rows.length > ROWS ? element("p", { class: "empty" }, `${numberText(rows.length - ROWS)} more are not drawn.`) : null;
-  redraw(place, element("h2", {}, "Fetched before pods need them"), table("Images that are fetched ahead", HEADS, rows.slice(0, ROWS)), more ?? "");
+  const more = rows.length > ROWS ? element("p", { class: "empty" }, `${numberText(rows.length - ROWS)} more are not shown.`) : null;
+  redraw(place, element("h2", {}, "Prefetching"), table("Prefetched images", HEADS, rows.slice(0, ROWS)), more ?? "");
 }
 
 function nodeRow(each) {

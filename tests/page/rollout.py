@@ -1,4 +1,4 @@
-"""The picture of a roll-out in the README, made of a real one: ten agents fetch a new layer at the same moment.
+"""The picture of a rollout in the README, made of a real one: ten agents fetch a new layer at the same moment.
 
 `python -m tests.page.rollout` runs it and writes the picture, an SVG that moves by style sheets alone.
 """
@@ -44,6 +44,7 @@ STEPS: Final = 24
 WIDTH: Final = 800
 TILE: Final = (74, 40)
 ROW: Final = 78
+COLUMNS: Final = 6
 
 STYLE: Final = """
 text { font: 13px system-ui, sans-serif; fill: #1c2126 }
@@ -116,7 +117,7 @@ async def _see_givers(session: aiohttp.ClientSession, agent: Agent, digest: str,
 
 
 def draw(rollout: Rollout, *, moves: bool = True) -> str:
-    """The picture: a tree of who gives to whom, in which the bars fill as they did, or are full."""
+    """The picture: the chain of nodes, in which the bars fill as they did, or are full."""
     places = _places(rollout.givers)
     height = round(max(y for _, y in places.values())) + 94
     first = next(rollout.shares[name] for name, giver in rollout.givers.items() if not giver)
@@ -149,22 +150,16 @@ def draw(rollout: Rollout, *, moves: bool = True) -> str:
 
 
 def _places(givers: Mapping[str, str]) -> dict[str, tuple[float, float]]:
-    """Where each node is drawn: below its giver, in the middle above those that it gives to."""
-    places: dict[str, tuple[float, float]] = {}
-    ends = len(set(givers) - set(givers.values()))
-
-    def put(name: str, depth: int, end: int) -> int:
-        """Put a node and all below it; `end` is how many branches have ended before, and after them."""
-        takers = [taker for taker, giver in givers.items() if giver == name]
-        first = end
-        for taker in takers:
-            end = put(taker, depth + 1, end)
-        across = [places[taker][0] for taker in takers] or [WIDTH * (first + 0.5) / ends]
-        places[name] = (across[0] + across[-1]) / 2, TILE[1] / 2 + 6 + depth * ROW
-        return end if takers else end + 1
-
-    put("", 0, 0)
-    assert places.keys() == {"", *givers}, f"no tree: {givers}"
+    """Where each node is drawn: the chain runs to the right in the first row, and back in the second."""
+    chain = [""]
+    while readers := [reader for reader, source in givers.items() if source == chain[-1]]:
+        chain.append(readers[0])
+    assert len(chain) == len(givers) + 1, f"no chain: {givers}"
+    places = {}
+    for number, name in enumerate(chain):
+        row, column = divmod(number, COLUMNS)
+        column = COLUMNS - 1 - column if row % 2 else column
+        places[name] = WIDTH * (column + 0.5) / COLUMNS, TILE[1] / 2 + 6 + row * ROW
     return places
 
 
@@ -181,12 +176,9 @@ def _tile(place: tuple[float, float], name: str, bar: str = "", kind: str = "") 
     return "".join(parts)
 
 
-def _edge(giver: tuple[float, float], taker: tuple[float, float], name: str) -> str:
-    top, bottom = giver[1] + TILE[1] / 2, taker[1] - TILE[1] / 2
-    middle = (top + bottom) / 2
-    path = (
-        f"M{giver[0]:.0f} {top:.0f}C{giver[0]:.0f} {middle:.0f} {taker[0]:.0f} {middle:.0f} {taker[0]:.0f} {bottom:.0f}"
-    )
+def _edge(source: tuple[float, float], reader: tuple[float, float], name: str) -> str:
+    """From center to center; the tiles are drawn over its ends."""
+    path = f"M{source[0]:.0f} {source[1]:.0f}L{reader[0]:.0f} {reader[1]:.0f}"
     return f'<path class="edge" d="{path}"/><path class="flow {name}" d="{path}"/>'
 
 

@@ -37,6 +37,6 @@ def make_layer(directory: Path, size: int) -> str:
     """A layout with one large blob; its digest."""
     data = bytes(size)
     digest = Digest.of(data)
-    (directory / "blobs" / "sha256").mkdir(parents=True)
+    (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
     (directory / "blobs" / "sha256" / digest.hex).write_bytes(data)
     return str(digest)

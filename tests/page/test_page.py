@@ -73,7 +73,9 @@ async def test_ten_agents_that_pull_are_seen_in_every_view(
 async def _see_cluster_and_find(url: str, screenshots: Path | None) -> None:
     async with visiting(url) as visit:
         assert "node-1" in await visit.text("#who")
-        assert "all well" in await visit.text("#tiles")
+        assert "all healthy" in await visit.text("#tiles")
+        await visit.until("document.querySelectorAll('#latest-pulls tbody tr').length === 1")
+        assert re.match(rf"{REPOSITORY}\t.*\tpeer .*\t[1-9][0-9.]* MB\t", await visit.text("#latest-pulls tbody"))
         zones = await visit.text("#zones")
         assert all(zone in zones for zone in ZONES)
         await visit.page.keyboard.press("/")
@@ -81,7 +83,7 @@ async def _see_cluster_and_find(url: str, screenshots: Path | None) -> None:
         await visit.page.keyboard.press("Enter")
         await visit.until("document.getElementById('found').innerText.includes('nodes')")
         assert "4 nodes" in await visit.text("#found")
-        await visit.page.click("text=Its objects")
+        await visit.page.click("text=Show objects")
         await visit.until("document.querySelectorAll('#explained tbody tr').length >= 8")
         assert "this node has it" in await visit.text("#explained")
         await visit.page.focus("#map")
@@ -322,6 +324,27 @@ async def test_a_rate_follows_what_moves(tmp_path: Path, looks: list[tuple[int, 
     }"""
     async with thousand(tmp_path, 1) as url, visiting(url) as visit:
         assert await visit.page.evaluate(script, looks) == pytest.approx(rate)
+
+
+async def test_throughput_is_stacked_by_source_for_the_last_minute(tmp_path: Path) -> None:
+    script = """async (samples) => {
+        const { Throughput } = await import("/-/activity.js");
+        const [throughput, place] = [new Throughput(), document.createElement("div")];
+        for (const [uptime_s, client_bytes] of samples) throughput.note({ uptime_s, client_bytes });
+        throughput.show(place);
+        const bars = [...place.querySelectorAll("rect")].map((bar) => [bar.classList[0], +bar.getAttribute("height")]);
+        return [place.querySelector(".why").textContent, ...bars];
+    }"""
+    samples = [
+        (0, {}),
+        (1, {"store": 9000}),
+        (99, {"store": 9000}),
+        (101, {"store": 9000, "upstream": 200, "peer": 600}),
+    ]
+    async with thousand(tmp_path, 1) as url, visiting(url) as visit:
+        shown = await visit.page.evaluate(script, samples)
+        assert shown == ["last minute, peak 400 B/s", ["upstream", 0.25], ["peer", 0.75]]
+        assert len(await visit.page.evaluate(script, [*samples, (1, {})])) == 1, "the agent restarted"
 
 
 async def test_an_agent_that_is_gone_is_told_and_found_again(tmp_path: Path) -> None:
