@@ -47,4 +47,25 @@ the one of them that fetches it. *Coordinator*: the node that decides who leads.
 *tag*, *repository*, *registry*: as in the OCI specifications.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
 import mirror.released  # noqa: F401 - import paths of earlier releases work
+
+if TYPE_CHECKING:
+    from mirror.app import run_agent
+    from mirror.settings.settings import Settings, SettingsError
+
+__all__ = ["Settings", "SettingsError", "run_agent"]
+_MODULES: Final = {
+    "Settings": "mirror.settings.settings",
+    "SettingsError": "mirror.settings.settings",
+    "run_agent": "mirror.app",
+}
+
+
+def __getattr__(name: str) -> object:
+    """Import the API on first use, so that `skvaller --help` stays fast."""
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(_MODULES[name]), name)

@@ -12,7 +12,7 @@ from mirror.settings.settings import Settings
 
 DOCS = Path(__file__).parent.parent / "docs"
 PAGE = DOCS / "configuration.md"
-HEAD = "| setting | default | a change takes | meaning |\n|---|---|---|---|\n"
+HEAD = "| setting | default | restart needed | meaning |\n|---|---|---|---|\n"
 REGISTRIES_PAGE = DOCS / "registries.md"
 REGISTRIES_HEAD = "| key | meaning |\n|---|---|\n"
 
@@ -20,7 +20,7 @@ REGISTRIES_HEAD = "| key | meaning |\n|---|---|\n"
 def table() -> str:
     """A row for each setting, in the order in which `skvaller serve --help` has them."""
     return HEAD + "".join(
-        f"| `{setting.name}` | {_default(setting)} | {'no restart' if setting.name in RELOADED else 'a restart'} "
+        f"| `{setting.name}` | {_default(setting)} | {'no' if setting.name in RELOADED else 'yes'} "
         f"| {_cell(setting.metadata['help'])} |\n"
         for setting in fields(Settings)
     )

@@ -25,7 +25,7 @@ def add_asking(
     A positional argument that is declared on the parser that this returns goes into the query.
     """
     parser = commands.add_parser(name, help=help_text, description=description)
-    parser.add_argument("--json", action="store_true", help="print what the agent answered")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_agent_option(parser)
 
     def run(options: argparse.Namespace) -> int:

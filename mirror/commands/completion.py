@@ -17,7 +17,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     completion = commands.add_parser(
         "completion",
-        help="completion of commands and flags for bash, zsh or fish",
+        help="print a completion script for bash, zsh or fish",
         description="Print a script that completes commands and flags: source <(skvaller completion bash), "
         "source <(skvaller completion zsh), or skvaller completion fish | source.",
     )

@@ -17,9 +17,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare both commands."""
     invalidate = commands.add_parser(
         "invalidate",
-        help="make all nodes ask the registry again what a tag means",
-        description="Use it after a push, if agents answer for tags without asking the registry: at the next pull of "
-        "this tag they ask again. One agent tells all others. Exit code: 0 done, 1 it cannot be.",
+        help="make all nodes resolve a tag at the registry again",
+        description="Make all nodes ask the registry at the next pull of a tag. Use it after a push if agents cache "
+        "tags, or to recall a deleted tag that a rule keeps. Exit code: 0 done, 1 failed.",
     )
     invalidate.add_argument("image", metavar="IMAGE", help="such as nginx:latest or quay.io/team/app:1.27")
     add_secret_option(invalidate)
@@ -29,12 +29,12 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     mirroring = commands.add_parser(
         "mirroring",
         help="the kill switch: stop mirroring on this machine, or everywhere",
-        description="off: the agent answers 404 to every pull at once, so that the runtime asks the registries itself, "
-        "until it is switched on, or (unless everywhere) started again. Exit code: 0 done, 1 it cannot be.",
+        description="With `off`, the agent answers every pull with 404, and the runtime uses the registry. That lasts "
+        "until `on` or, without --everywhere, until the agent restarts. Exit code: 0 done, 1 failed.",
     )
     mirroring.add_argument("state", nargs="?", choices=("on", "off"), help="if left out, print the current state")
     mirroring.add_argument(
-        "--everywhere", action="store_true", help="all agents of the cluster, also those that come later"
+        "--everywhere", action="store_true", help="apply to all agents, including those that join later"
     )
     add_secret_option(mirroring)
     add_agent_option(mirroring)

@@ -14,11 +14,11 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     demo = commands.add_parser(
         "demo",
-        help="see it work: a registry and four agents on this machine",
+        help="run a demo with a registry and four agents on this machine",
         description="Start a registry with a new image and four agents on loopback; pull on three, the last time with "
         "the registry stopped; have the fourth fetch the image before it is pulled. Nothing but Python is needed.",
     )
-    demo.add_argument("--once", action="store_true", help="exit when all pulls are done: 0 if every digest was right")
+    demo.add_argument("--once", action="store_true", help="exit after the pulls, with 0 if every digest was right")
     demo.set_defaults(run=_run)
 
 

@@ -19,14 +19,16 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     herd = add_asking(
         commands,
         "herd",
-        "which nodes take an object from which now",
-        "Show all nodes that are fetching an object at the moment, as a tree: each with how far it is, below the one "
-        "that gives it the bytes. The agent asks the nodes themselves.",
+        "show which nodes are pulling an object, and from where",
+        "Show all nodes that are pulling an object now, each with its progress and listed below its source. "
+        "The agent queries the nodes directly.",
         herd_lines,
     )
-    herd.add_argument("digest", metavar="DIGEST", help="of a layer, as `skvaller transfers` or `explain` lists it")
     herd.add_argument(
-        "--registry", default="", help="whose object it is [default: as for the last request for it, else docker.io]"
+        "digest", metavar="DIGEST", help="a layer's digest, as `skvaller transfers` or `explain` lists it"
+    )
+    herd.add_argument(
+        "--registry", default="", help="the layer's registry [default: that of the last request, or docker.io]"
     )
 
 

@@ -18,9 +18,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     add_asking(
         commands,
         "members",
-        "the nodes of the cluster, as this machine's agent sees them",
-        "List the nodes of the cluster as this machine's agent sees them, those that are gone included: alive, suspect "
-        "(silent, or said to be failing), down or left; and how many objects each has. The asterisk is this one.",
+        "list the nodes of the cluster",
+        "List the nodes that this machine's agent knows, each with its number of objects and its state: alive, "
+        "suspect (silent or reported as failing), down or left. An asterisk marks this node.",
         member_lines,
     )
 

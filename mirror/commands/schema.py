@@ -16,7 +16,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     schema = commands.add_parser(
         "schema",
         help="print the JSON schema of the configuration file",
-        description="Print the JSON schema of the configuration file (serve --config), with what each key means.",
+        description="Print the JSON schema of the configuration file (serve --config), with a description of each key.",
     )
     schema.set_defaults(run=_run)
 

@@ -21,14 +21,14 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     secret = commands.add_parser(
         "secret",
-        help="read the cluster secret from a Kubernetes Secret, and make it if there is none",
-        description="Write the cluster secret of a Kubernetes Secret into a file. When the Secret is empty, 32 random "
-        "bytes are put into it first; of several that try at the same time, one does. It runs in a pod whose service "
-        "account may get and update that Secret, and tries until it is done.",
+        help="read the cluster secret from a Kubernetes Secret, and create it if necessary",
+        description="Write the cluster secret from a Kubernetes Secret to a file. If the Secret is empty, the command "
+        "first stores 32 random bytes in it; only one of several concurrent attempts succeeds. It needs a service "
+        "account that may get and update the Secret, and retries until it succeeds.",
     )
     secret.add_argument("--name", required=True, help="the name of the Secret, in this pod's namespace")
-    secret.add_argument("--key", default="secret", help="the key in it [default: %(default)s]")
-    secret.add_argument("--output", required=True, type=Path, metavar="FILE", help="where to write it, with mode 0400")
+    secret.add_argument("--key", default="secret", help="the key in the Secret [default: %(default)s]")
+    secret.add_argument("--output", required=True, type=Path, metavar="FILE", help="the file to write, with mode 0400")
     secret.set_defaults(run=_run)
 
 

@@ -29,19 +29,19 @@ LOG_S: Final = 15.0
 """How often progress is shown on a terminal, and in a file."""
 
 DESCRIPTION = """\
-Play a cluster in simulated time with the agents' own gossip code, and report how long
-changes take to all nodes, what gossip costs a node, and how soon deaths are seen. Above
-1,000 nodes a reduced model is played, without pauses, stalls and partitions. One seed
-gives one outcome. Ctrl-C ends it early and reports what there is."""
+Simulate a cluster with the agents' own gossip code. The report shows how long changes
+take to reach all nodes, what gossip costs each node, and how soon failures are detected.
+Above 1,000 nodes a reduced model runs, without pauses, stalls and partitions. The same
+seed gives the same result. Ctrl-C stops early and prints the report so far."""
 
 EXAMPLES = """\
 examples:
   skvaller simulate --nodes 300 --zones 3
-      what idle gossip and the roll-out of an image cost, and how soon a change is everywhere
+      the cost of idle gossip and of a rollout, and how soon a change reaches all nodes
   skvaller simulate --nodes 500 --crash 20:1 --power-loss 40:5 --partition 60:60:0.5 --plot plot.svg
-      how soon a crash, a loss of power at five nodes and a partition into halves are seen, and what heals
+      how soon a crash, a power loss on five nodes and a partition are detected and healed
   skvaller simulate --nodes 200 --rollout-adds-per-s 0 --stalls-per-hour 6 --duration 600
-      how often nodes that stall now and then are called dead
+      how often nodes that stall are wrongly declared down
 """
 
 
@@ -49,7 +49,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     parser = commands.add_parser(
         "simulate",
-        help="simulate a cluster of any size: how fast it is, what it costs, what happens when nodes die",
+        help="simulate the speed, cost and failures of a cluster of any size",
         description=DESCRIPTION,
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -59,9 +59,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     parser.add_argument(
         "--duration", type=float, metavar="S", help="seconds [default: until 20 s after the last event]"
     )
-    parser.add_argument("--seed", type=int, default=1, help="of all chance [default: %(default)s]")
+    parser.add_argument("--seed", type=int, default=1, help="the random seed [default: %(default)s]")
     parser.add_argument("--json", action="store_true", help="print the report as JSON, with a value for each second")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="also draw it; an SVG file, for any browser")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="also write a chart as an SVG file")
     parser.set_defaults(run=_run)
 
 
@@ -69,42 +69,46 @@ def _add_cluster(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("the cluster")
     group.add_argument("--nodes", type=int, default=100, help="2 to 10,000 [default: %(default)s]")
     group.add_argument("--zones", type=int, default=1, help="equal blocks of nodes [default: %(default)s]")
-    group.add_argument("--digests", type=int, default=20, help="that each node holds [default: %(default)s]")
-    group.add_argument("--loss", type=float, default=0.0, metavar="P", help="part of the messages lost [default: 0]")
+    group.add_argument("--digests", type=int, default=20, help="digests on each node [default: %(default)s]")
+    group.add_argument("--loss", type=float, default=0.0, metavar="P", help="fraction of messages lost [default: 0]")
     group.add_argument(
         "--latency-ms",
         type=_milliseconds,
         default="0.3-1.5",
         metavar="FROM-TO",
-        help="of a message, within a zone [default: %(default)s]",
+        help="message latency within a zone [default: %(default)s]",
     )
     group.add_argument(
         "--zone-latency-ms",
         type=_milliseconds,
         default="0.5-3",
         metavar="FROM-TO",
-        help="of a message, between zones [default: %(default)s]",
+        help="message latency between zones [default: %(default)s]",
     )
 
 
 def _add_events(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("what happens", "Times are seconds from the beginning.")
     group.add_argument(
-        "--adds-per-s", type=float, default=1.0, metavar="R", help="digests added all the time [default: %(default)s]"
+        "--adds-per-s", type=float, default=1.0, metavar="R", help="digests added per second [default: %(default)s]"
     )
     group.add_argument(
-        "--rollout", type=_numbers(2), default="10:5", metavar="AT:FOR", help="of a new image [default: %(default)s]"
+        "--rollout",
+        type=_numbers(2),
+        default="10:5",
+        metavar="AT:FOR",
+        help="when a rollout starts, and for how long [default: %(default)s]",
     )
     group.add_argument(
         "--rollout-adds-per-s",
         type=float,
         metavar="R",
-        help="digests added in a roll-out, in the whole cluster; 0: no roll-out [default: 0.4 for each node]",
+        help="digests added per second in a rollout, by all nodes; 0 disables it [default: 0.4 per node]",
     )
     for flag, parts, metavar, text in (
-        ("--crash", 2, "AT:NODES", "so many nodes end; their connections break; may be repeated"),
-        ("--power-loss", 2, "AT:NODES", "so many nodes fall silent for good; may be repeated"),
-        ("--pause", 3, "AT:FOR:NODES", "so many nodes stand still for so long; may be repeated"),
+        ("--crash", 2, "AT:NODES", "crash NODES nodes, which closes their connections; repeatable"),
+        ("--power-loss", 2, "AT:NODES", "silence NODES nodes permanently; repeatable"),
+        ("--pause", 3, "AT:FOR:NODES", "pause NODES nodes for FOR seconds; repeatable"),
         (
             "--partition",
             3,
@@ -118,7 +122,7 @@ def _add_events(parser: argparse.ArgumentParser) -> None:
         type=float,
         default=0.0,
         metavar="R",
-        help="how often each node stands still for a moment, mostly less than 0.3 s [default: 0]",
+        help="how often each node stalls, usually for less than 0.3 s [default: 0]",
     )
 
 

@@ -30,10 +30,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     top = commands.add_parser(
         "top",
         help="watch what this machine's agent is doing",
-        description="Show this machine's agent, what moves through it and what it gave last, each second anew, until "
-        "Ctrl-C. With --json, or where there is no terminal, it prints once.",
+        description="Show the agent's status, its transfers and the latest pulls, updated every second until Ctrl-C. "
+        "With --json or without a terminal, the command prints once.",
     )
-    top.add_argument("--json", action="store_true", help="print once what the agent answered")
+    top.add_argument("--json", action="store_true", help="print the result once as JSON")
     add_agent_option(top)
     top.set_defaults(run=_run)
 

@@ -18,9 +18,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     add_asking(
         commands,
         "transfers",
-        "what moves through this machine's agent now",
-        "List the objects that this machine's agent is giving to its runtime and to other nodes, from where it takes "
-        "them, how far they are and how fast; then those that it is fetching for whoever wants them.",
+        "list the agent's current transfers",
+        "List the objects that this machine's agent is serving to its runtime and to other nodes, with source, "
+        "progress and rate, and then the objects that it is downloading.",
         transfer_lines,
     )
 

@@ -97,110 +97,109 @@ def _both_kinds(text: str) -> str:
 class Settings:
     """All settings of an agent. `load` makes one from flags, environment and file."""
 
-    name: str = option(read_text, "This node's name; unique in the cluster.", factory=socket.gethostname)
+    name: str = option(read_text, "This node's name. It must be unique in the cluster.", factory=socket.gethostname)
     cluster: str = option(
         read_text,
-        "The cluster's name; agents of another one are refused, even with the same secret.",
+        "The cluster's name. The agent refuses agents of another cluster, even if they have the same secret.",
         default="skvaller",
     )
-    zone: str = option(read_optional_text, "Where this node is; peers in the same zone are asked first.", default="")
+    zone: str = option(read_optional_text, "This node's zone. The agent prefers peers in the same zone.", default="")
 
     client_address: str = option(
         read_loopback,
-        "The loopback address on which the agent listens for this machine's runtime.",
+        "The loopback address on which the agent listens for this node's runtime.",
         default="127.0.0.1",
     )
-    client_port: int = option(read_port, "The port for this machine's runtime.", default=29990)
+    client_port: int = option(read_port, "The port for this node's runtime.", default=29990)
     registry_ports: tuple[RegistryPort, ...] = option(
         read_registry_ports,
-        "More ports on client_address, each for one registry, for podman, skopeo and the like: NAME=PORT, such as "
-        "docker.io=29996, several with commas.",
+        "Extra ports on client_address that each serve one registry, for podman, skopeo and Docker's classic store: "
+        "a comma-separated list of NAME=PORT, such as docker.io=29996.",
         default=(),
     )
     address: str = option(
         read_address,
-        "The address on which the agent listens for other nodes. Anything but loopback needs a secret_file.",
+        "The address on which the agent listens for other nodes. Any address but loopback requires secret_file.",
         default="127.0.0.1",
     )
     advertise_address: str = option(
         _both_kinds,
-        "The address that other nodes reach this one by. On a node with IPv4 and IPv6 it can be one of each, with a "
-        "comma between them and `::` for address; others use the one that suits them. Default: the value of address.",
+        "The address at which other nodes reach this one. A dual-stack node can list one IPv4 and one IPv6 address, "
+        "separated by a comma, with `::` as its address setting. Default: the value of address.",
         default="",
     )
-    peer_port: int = option(read_port, "The port from which other nodes get content.", default=29991)
-    publish_port: int = option(read_port, "The port on which this node publishes gossip.", default=29992)
+    peer_port: int = option(read_port, "The port on which the agent serves content to other nodes.", default=29991)
+    publish_port: int = option(read_port, "The port on which the agent publishes gossip.", default=29992)
     router_port: int = option(
-        read_port, "The port on which this node answers gossip requests; seeds name this one.", default=ROUTER_PORT
+        read_port, "The port on which the agent answers gossip requests. Seeds use this port.", default=ROUTER_PORT
     )
-    metrics_port: int = option(read_port, "The port of /metrics, on address.", default=29994)
+    metrics_port: int = option(read_port, "The port on which the agent serves /metrics, on address.", default=29994)
     page_token_file: Path | None = option(
         read_path,
-        "File with a token, such as `openssl rand -hex 32` makes, of mode 0600. With it the live page is also on "
-        "page_port of address, for whoever has the token; without it on this machine alone.",
+        "A file with a token (`openssl rand -hex 32`, mode 0600). If set, the agent also serves the live page on "
+        "address and page_port, to clients that have the token. Otherwise the page is available only on this node.",
         default=None,
     )
     page_port: int = option(read_port, "The port of the live page for other machines.", default=29995)
 
     upload_slots: int = option(
         read_count,
-        "How many blobs this node sends to others at the same time. Further requests are sent to other nodes, unless "
-        "they have waited for long. More slots make each upload slower.",
+        "How many blobs this node uploads at the same time. The agent sends further requests to other nodes, unless "
+        "they have already waited long. More slots make each upload slower.",
         default=SLOTS,
     )
     pieces: bool = option(
         read_flag,
-        "Whether nodes give each other pieces of a layer of 16 MB or more when more than four want it at the same "
-        "time, in a zone of more than 32 nodes. The layer has to fit into half of the free spool. Without pieces this "
-        "node gets each layer from one node at a time, and a roll-out in such a zone takes longer.",
+        "Whether nodes exchange a layer in pieces. They do so in a zone of more than 32 nodes, for a layer of 16 MB "
+        "or more that fits in the spool and that more than four nodes pull at once. Without pieces, this node "
+        "downloads each layer from one peer at a time, and rollouts in such a zone take longer.",
         default=True,
     )
     upload_rate: int = option(
         read_size,
-        "How many bytes per second this node sends to all others together; 0 means no limit. Nodes leave a source that "
-        "is slower than others, so use few upload_slots with a low rate.",
+        "The limit for all uploads to other nodes together, in bytes per second. 0 means no limit. Nodes abandon a "
+        "slow source, so combine a low rate with few upload_slots.",
         default=0,
     )
 
     seeds: tuple[str, ...] = option(
         _seeds,
-        "Agents through which this one joins the cluster, separated by commas: host, or host:port if its "
-        "router_port is not 29993, where a host name is looked up at each attempt and may have several addresses; "
-        "the URL of a page that lists such; lease:NAME for the holder of a Lease in this pod's namespace.",
+        "A comma-separated list of agents through which this one joins the cluster. Each is a host (host:port if its "
+        "router_port is not 29993), the URL of a page that lists hosts, or lease:NAME for the holder of a Lease in "
+        "this pod's namespace. A host name is resolved at each attempt and may have several addresses.",
         default=(),
     )
     secret_file: Path | None = option(
         read_path,
-        "File with the cluster secret: at least 32 random bytes, the same on every node. Whoever reads it is a member: "
-        "give it mode 0600.",
+        "The file with the cluster secret: at least 32 random bytes, the same on every node. Anyone who can read it "
+        "can join the cluster, so set mode 0600.",
         default=None,
     )
     peer_certificate: Path | None = option(
         read_path,
-        "This node's certificate in PEM, with which peers speak TLS to each other. With it go peer_key and "
-        "peer_authority. Changed files are used from the next connection on. The kernel can then no longer move "
-        "the bytes by itself, which costs several times the CPU.",
+        "This node's certificate in PEM, for TLS between nodes. It requires peer_key and peer_authority. New "
+        "connections use renewed files. TLS costs several times the CPU, because the bytes go through Python.",
         default=None,
     )
-    peer_key: Path | None = option(read_path, "The key of peer_certificate, in PEM.", default=None)
+    peer_key: Path | None = option(read_path, "The private key of peer_certificate, in PEM.", default=None)
     peer_authority: Path | None = option(
         read_path,
-        "The certificates of the authority that signs those of all members, and of nobody else, in PEM.",
+        "The CA certificates in PEM. This CA must sign the certificates of all nodes, and no others.",
         default=None,
     )
     epoch_file: Path | None = option(
         read_path,
-        "Small file in which the number of starts is kept; without it a restart relies on what peers remember. Beside "
-        "it, FILE.keys has what the agent advertised last, so that a restarted one tells others only what changed, and "
-        "FILE.met some members, which it asks while its seeds do not answer.",
+        "A small file that counts the agent's starts. Without it, a restarted agent relies on what its peers "
+        "remember. Next to it, FILE.keys holds what the agent last advertised, so that it sends only changes after a "
+        "restart, and FILE.met holds members to contact when the seeds are down.",
         default=None,
     )
 
     store: str = option(
         Choice(STORES),
-        "Where this node's images are: `containerd`, or `oci-layout`, a directory that keeps what passes through. "
-        "auto: containerd if it runs here; but the directory if layout_dir or layout_bytes_max is set, or layout_dir "
-        "has images from before.",
+        "Where this node keeps images: `containerd`, or `oci-layout`, a directory that caches what the node pulls. "
+        "`auto` uses containerd if it runs here, unless layout_dir or layout_bytes_max is set or layout_dir already "
+        "has images.",
         default=AUTO,
     )
     layout_dir: Path = option(
@@ -208,120 +207,121 @@ class Settings:
     )
     layout_bytes_max: int = option(
         read_size,
-        "Size limit of the oci-layout store; the least recently used goes first. 0 keeps nothing.",
+        "The size limit of the oci-layout store. The least recently used objects are deleted first. 0 keeps nothing.",
         default=10 * 10**9,
     )
     containerd_socket: Path = option(
         read_path, "The socket of containerd.", default=Path("/run/containerd/containerd.sock")
     )
     containerd_namespaces: tuple[str, ...] = option(
-        words, "The namespaces of containerd whose images are known by tag, several with commas.", default=("k8s.io",)
+        words,
+        "A comma-separated list of the containerd namespaces whose images are shared by tag.",
+        default=("k8s.io",),
     )
     containerd_content_dir: Path | None = option(
-        read_path, "Where containerd's content directory is mounted. Default: containerd is asked.", default=None
+        read_path,
+        "The path at which containerd's content directory is mounted. Default: the path that containerd reports.",
+        default=None,
     )
     containerd_pin_bytes_max: int = option(
         read_size,
-        "How many bytes of layers to keep that containerd would delete after unpacking (discard_unpacked_layers), so "
-        "that other nodes can get them. The oldest go first, and also when less than a fifth of the disk is free. They "
-        "are held by a lease, containerd's mark for what it must not delete. 0 keeps none, and releases what was kept. "
-        "After an uninstall, `ctr -n k8s.io leases rm --sync skvaller` releases everything.",
+        "How many bytes of layers to keep for other nodes if containerd deletes layers after unpacking "
+        "(discard_unpacked_layers). A containerd lease protects them. The agent releases the oldest first, also when "
+        "less than a fifth of the disk is free. 0 releases all. After an uninstall, run `ctr -n k8s.io leases rm "
+        "--sync skvaller`.",
         default=0,
     )
 
     commands_need_secret: bool = option(
         read_flag,
-        "Whether commands that concern all nodes (`skvaller mirroring --everywhere`, `skvaller invalidate`) are taken "
-        "only from those who can read the cluster secret, not from every process of a machine. Set it on all nodes.",
+        "Whether commands that affect all nodes (`skvaller mirroring --everywhere`, `skvaller invalidate`) require "
+        "the cluster secret. Otherwise any process on a node can run them. Set it on all nodes.",
         default=False,
     )
     mirroring: bool = option(
         read_flag,
-        "false makes the agent answer 404 to every pull, so that the runtime goes to the registry.",
+        "The kill switch. If false, the agent answers every pull with 404, and the runtime uses the registry.",
         default=True,
     )
     registries: Mapping[str, RegistrySettings] = option(
         read_words,
-        "Registries that are not at https://<name>, and the rules for registries: NAME=URL or NAME=URL,KEY=VALUE "
-        '(ca_file, authorize, ...), several with spaces. In the file: tables [registries."NAME"]; '
-        "`skvaller schema` says what can stand there.",
+        "Rules for registries, and the URLs of those that are not at https://<name>: a space-separated list of "
+        'NAME=URL or NAME=URL,KEY=VALUE (ca_file, authorize, ...). In the file, use [registries."NAME"] tables. '
+        "`skvaller schema` lists the keys.",
         factory=dict,
     )
     registries_dir: Path = option(
         read_path,
-        "containerd's config_path: a directory, or several with colons between them. The hosts that its hosts.toml "
-        "files name beside the mirror (caches, certificates) "
-        "are asked by the agent as well, for registries that `registries` says no place of.",
+        "containerd's config_path: one directory, or several separated by colons. The agent uses the hosts and "
+        "certificates in its hosts.toml files, unless `registries` sets a URL for the registry.",
         default=Path("/etc/containerd/certs.d:/etc/docker/certs.d"),
     )
 
     prefetch_images: tuple[str, ...] = option(
         read_images,
-        "Images that this node fetches before a pod needs them, such as docker.io/library/nginx:1.27; at most 100, "
-        "with commas. It looks every 10 minutes whether they are there.",
+        "A comma-separated list of up to 100 images that this node prefetches, such as docker.io/library/nginx:1.27. "
+        "The agent checks every 10 minutes that they are present.",
         default=(),
     )
     prefetch_disk_percent_max: int = option(
         read_percent,
-        "How full the disk with the images may get by prefetching, in percent. Stay well below 85, where a kubelet "
-        "begins to delete images.",
+        "Prefetching stops at this disk usage, in percent. Stay well below 85, where the kubelet starts to delete "
+        "images.",
         default=75,
     )
     prefetch_auth_file: Path | None = option(
         read_path,
-        "A Docker config.json with the credentials for prefetch_images and `skvaller prefetch`. Without it only images "
-        "that the registry gives to anyone are fetched. Every pod of the node may use a private image that was fetched "
-        "this way.",
+        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Without it, they can "
+        "fetch only public images. Every pod on the node can use a private image that was prefetched this way.",
         default=None,
     )
 
     prefetch_join_percent: int = option(
         read_percent,
-        "A new node fetches the images that so many percent of the other nodes of its zone and architecture use, the "
-        "most used first. 0 switches that off; 80 is a good value. A lower one fetches more.",
+        "A new node prefetches the images that at least this percentage of the nodes with its zone and architecture "
+        "use, the most used first. 0 disables it, 80 is a good value, and a lower value fetches more.",
         default=0,
     )
     prefetch_join_timeout_s: float = option(
         read_seconds,
-        "After so many seconds a new node is ready for pods (`skvaller untaint --prefetched`), whatever is missing of "
-        "these images.",
+        "How many seconds `skvaller untaint --prefetched` waits for those images before the node accepts pods anyway.",
         default=300.0,
     )
     prefetch_copies: int = option(
         read_copies,
-        "On how many nodes each image that is in use should be, at least. What is on fewer is fetched by others, in "
-        "other zones first. 0 leaves it to the pods.",
+        "The minimum number of nodes that hold each image in use. Nodes in other zones make the missing copies "
+        "first. 0 disables it.",
         default=0,
     )
 
     spool_dir: Path = option(
         read_path,
-        "The directory for layers on their way, in files without a name. It is made if it is not there. Do not use a "
-        "tmpfs: that is memory.",
+        "The directory for layers in transit, which the agent keeps in unnamed files. It is created if necessary. Do "
+        "not use a tmpfs, which takes memory.",
         default=Path("/tmp"),  # noqa: S108 - files there are made without a name
     )
     spool_bytes_max: int = option(
         read_size,
-        "How many bytes spool_dir may take. A layer larger than half of that is shared only by nodes that pull it "
-        "together. When it is full, layers are passed on without sharing them.",
+        "The size limit of spool_dir. A layer that does not fit is shared only by nodes that pull it at the same "
+        "time. When the spool is full, the agent passes layers through without sharing them.",
         default=4 * 10**9,
     )
     verify: str = option(
         Choice(VERIFY),
-        "runtime: objects above 8 MB are verified by the runtime, and only the doubtful ones here as well. "
-        "always: all are hashed here, and nobody gets the end of one that is wrong; that costs 0.6 CPU-seconds per GB, "
-        "and what cannot be hashed now is refused: where spool_bytes_max is reached, or to who begins far beyond what "
-        "has come. containerd then goes to the registry, and a pull of podman's fails.",
+        "`runtime`: the runtime verifies objects above 8 MB, and the agent hashes only suspect ones. `always`: the "
+        "agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. It then refuses a "
+        "request if the spool is full or the range is far ahead of the download; containerd falls back to the "
+        "registry, but podman's pull fails.",
         default="runtime",
     )
 
     grace_s: float = option(
-        read_seconds, "How long running transfers may take to end after SIGTERM, in seconds.", default=20.0
+        read_seconds, "How many seconds running transfers have to finish after SIGTERM.", default=20.0
     )
     log_format: str = option(
-        Choice(LOG_FORMATS), "How the log is written: human, or json with one object a line.", default="human"
+        Choice(LOG_FORMATS), "The log format: human, or json with one object per line.", default="human"
     )
-    log_level: str = option(Choice(LOG_LEVELS), "How much is logged: debug, info, warning or error.", default="info")
+    log_level: str = option(Choice(LOG_LEVELS), "The log level: debug, info, warning or error.", default="info")
 
     def __post_init__(self) -> None:
         ports = [self.client_port, self.peer_port, self.publish_port, self.router_port, self.metrics_port]

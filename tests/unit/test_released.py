@@ -80,3 +80,9 @@ async def test_the_first_releases_wrappers_pass_a_blob_on_and_count_it():
     sized = import_module("mirror.sizes").Sized(metered, lambda *_: None)
     content = await sized.open(Request(Repository("registry.test", "app"), Kind.BLOB, Digest.of(b"blob")))
     assert (await read_all(content.body, 4), counted) == (b"blob", [("registry.test", 4)])
+
+
+def test_the_documented_api_is_what_the_mirror_exports():
+    mirror = import_module("mirror")
+    assert [getattr(mirror, name).__name__ for name in mirror.__all__] == mirror.__all__
+    assert ", ".join(f"`{name}`" for name in mirror.__all__) in (HERE.parents[1] / "docs" / "python-api.md").read_text()

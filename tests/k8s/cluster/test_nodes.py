@@ -206,7 +206,7 @@ async def start_cluster(
     async def start(count: int, *, as_installed: bool) -> Cluster:
         registry = await lab.add_registry()
         await publish_pause(registry, tmp_path / "pause")
-        await registry.push(agent_image, "agent", "skvaller:0.1.0")
+        await registry.push(agent_image, "agent", "skvaller:0.2.0")
         await control_plane.start_controllers()
 
         async def add_nodes(more: int, taint: str) -> list[KubeNode]:
@@ -312,7 +312,7 @@ async def test_the_chart_leads_a_containerd_as_it_is_installed(start_cluster: St
     before = [await node.files() for node in cluster.nodes]
     for node in cluster.nodes:
         # Nothing tells these where the registry is, so the first images are there already.
-        for name in (PAUSE, "skvaller:0.1.0"):
+        for name in (PAUSE, "skvaller:0.2.0"):
             await node.node.pull(f"{cluster.registry.name}/{name}", via="ctr")
     seeds = {"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"}
     # An address may come from a field of the pod.
