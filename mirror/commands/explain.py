@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 HOLDERS_NAMED_MAX = 8
+PULL_GAP_S_MAX = 120.0
+"""Requests further apart than this belong to different pulls."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -23,16 +25,16 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     explain = commands.add_parser(
         "explain",
         help="show where each object of an image is, and where this node would get it",
-        description="Ask this machine's agent about every object of an image: who holds it, where this node would get "
-        "it and why, and what happened to the last request for it. Only manifests are pulled. Exit code: "
-        "0 explained, 1 it cannot be.",
+        description="For each object of an image, show which nodes have it, where this node would get it and why, and "
+        "how the last request for it went. The last lines sum up the latest pull. Only manifests are downloaded. "
+        "Exit code: 0 explained, 1 failed.",
     )
     explain.add_argument(
         "image",
         metavar="IMAGE",
         help="such as nginx, quay.io/team/app:1.27, NAME@sha256:..., or a digest alone that passed through this node",
     )
-    explain.add_argument("--json", action="store_true", help="print what the agent answered")
+    explain.add_argument("--json", action="store_true", help="print the agent's response as JSON")
     add_agent_option(explain)
     explain.set_defaults(run=_run)
 
@@ -59,7 +61,7 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
     if answer["last"]:
         yield f"  last asked for {_answer(answer['last'])}"
     if answer["protected"]:
-        yield "  private: each object is given to those alone whom the registry lets in"
+        yield "  private: only clients that the registry authorizes get these objects"
     for part in answer["parts"]:
         facts = [part["role"], part["digest"], _size(part["size"]), part["platform"]]
         yield ""
@@ -75,7 +77,61 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
             yield f"    last asked for {_answer(part['last'])}"
     if not answer["complete"]:
         yield ""
-        yield "This is not all: the image has too many objects, or a source took too long to answer."
+        yield "These are not all objects: the image has too many, or a source took too long to answer."
+    yield ""
+    yield from _verdict(answer)
+
+
+def _verdict(answer: dict[str, Any]) -> Iterator[str]:
+    """How long the latest pull took, which object was the slowest, and why."""
+    requests = _latest_pull(answer)
+    if not requests:
+        yield "This node has not pulled the image through the mirror recently, so there are no timings."
+        return
+    total_s = max(_end(last) for _, last in requests) - min(last["at"] for _, last in requests)
+    size = sum(last["bytes"] for _, last in requests)
+    yield f"The latest pull took {total_s:.2f} s for {size:,} bytes, not counting unpacking after the last byte."
+    if direct := sum(last["source"] == "aside" for _, last in requests):
+        yield f"Requests left to the registry, whose time is not included: {direct}."
+    name, slowest = max(requests, key=lambda each: _end(each[1]) - each[1]["at"])
+    yield f"Slowest: {name}, {_end(slowest) - slowest['at']:.2f} s, {_why_slow(slowest)}."
+
+
+def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """The requests of the latest pull that transferred anything, each with the name of its object."""
+    objects = [(f"{part['role']} {part['digest']}", part["last"]) for part in answer["parts"] if part["last"]]
+    fetched = [(name, last) for name, last in objects if last["method"] == "GET"]
+    pull: list[tuple[str, dict[str, Any]]] = []
+    for name, last in sorted(fetched, key=lambda each: -_end(each[1])):
+        if not pull or min(each["at"] for _, each in pull) - _end(last) <= PULL_GAP_S_MAX:
+            pull.append((name, last))
+    lookup = answer["last"]  # a later one is that of a pod that found the image here
+    if pull and lookup and 0 < min(each["at"] for _, each in pull) - lookup["at"] <= PULL_GAP_S_MAX + lookup["seconds"]:
+        pull.append(("the lookup of the name", lookup))
+    return pull
+
+
+def _end(last: dict[str, Any]) -> float:
+    return float(last["at"] + max(last["seconds"], last["duration_s"] if last["digest"] else 0))
+
+
+def _why_slow(last: dict[str, Any]) -> str:
+    steps = f" ({', '.join(last['steps'])})" if last["steps"] else ""
+    if not last["digest"]:
+        return f"waiting for the answer{': ' * bool(last['message'])}{last['message']}{steps}"
+    first_s, source_s = last["seconds"], last.get("source_s", 0.0)
+    phases = {
+        f"mostly waiting for the first byte from {_source(last)}": first_s,
+        f"mostly waiting for data from {_source(last)}": source_s,
+        f"mostly waiting for the runtime to read it (it came from {_source(last)})": last["duration_s"]
+        - first_s
+        - source_s,
+    }
+    return max(phases, key=phases.__getitem__) + steps
+
+
+def _source(last: dict[str, Any]) -> str:
+    return " ".join(word for word in (last["source"].replace("_", " "), last["holder"]) if word)
 
 
 def _holders(part: dict[str, Any]) -> str:
@@ -97,9 +153,10 @@ def _answer(last: dict[str, Any]) -> str:
         aside = ", so that the runtime asks the registry itself" if last["source"] == "aside" else ""
         reason = f": {last['message']}" if last["message"] else ""
         return f"{begun} after {last['seconds']:.3f} s{aside}{reason}"
-    giver = " ".join(word for word in (last["source"].replace("_", " "), last["holder"]) if word)
     size = f"{last['bytes']:,} bytes" if last["complete"] else f"broke off after {last['bytes']:,} bytes"
-    return f"{begun} from {giver}: first byte after {last['seconds']:.3f} s, {size} in {last['duration_s']:.3f} s"
+    return (
+        f"{begun} from {_source(last)}: first byte after {last['seconds']:.3f} s, {size} in {last['duration_s']:.3f} s"
+    )
 
 
 def _size(size: int | None) -> str:
