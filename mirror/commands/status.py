@@ -1,4 +1,4 @@
-"""`skvaller status`: how this machine's agent is, in numbers."""
+"""`skvaller status`: the state of this node's agent, in numbers."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     add_asking(
         commands,
         "status",
-        "how this machine's agent is",
-        "Show who this machine's agent is, the cluster and its index in numbers, and where content came from.",
+        "show the state of this node's agent",
+        "Show this node's agent, its problems, the size of the cluster and its index, and where content came from.",
         status_lines,
     )
 
@@ -38,16 +38,19 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
     index = status["index"]
     behind = f", {index['owners_behind']} members behind by {index['lag_seconds']:.1f} s" * bool(index["owners_behind"])
     yield f"index: {index['keys']:,} objects and tags, {index['pairs']:,} with their holders{behind}"
-    slots = f"{status['uploads']} of {status['upload_slots']} upload slots taken"
+    slots = f"{status['uploads']} of {status['upload_slots']} upload slots in use"
     yield f"in flight: {status['transfers']} objects; {slots}"
     new = status.get("new_containers", {})
     if any(new.values()):
         yield f"new containers: {new['here']} of {sum(new.values())} found their image here"
     total = sum(status["client_bytes"].values())
+    repeated = status.get("repeated_bytes", 0)  # served for a prefetch, and again for the pull
     if not total:
-        yield "content given to this machine's runtime: none yet"
+        yield "served to this node's runtime: nothing yet"
         return
-    share = 1 - min(1, status["upstream_bytes"] / total)
-    yield f"content given to this machine's runtime: {size_text(total)}, {share:.0%} of it not from registries"
+    share = 1 - min(1, status["upstream_bytes"] / max(1, total - repeated))
+    yield f"served to this node's runtime: {size_text(total - repeated)}, {share:.0%} of it not from registries"
     rows = [[source.replace("_", " "), size_text(size)] for source, size in sorted(status["client_bytes"].items())]
     yield from table_lines(["source", "bytes "], rows)
+    if repeated:
+        yield f"{size_text(repeated)} of these were prefetched and then pulled, and count once in the total"

@@ -43,12 +43,12 @@ class Given:
 
 
 def given_here(metrics: Metrics) -> Given:
-    """What this agent's clients got since it started."""
+    """What this agent's clients got since it started. An image that was prefetched and then pulled counts once."""
     pulls = metrics.client_pulls()
     return Given(
-        sum(metrics.client_bytes().values()),
+        sum(metrics.client_bytes().values()) - metrics.repeats.bytes,
         metrics.fetched_bytes(),
-        sum(pulls.values()),
+        sum(pulls.values()) - metrics.repeats.pulls,
         pulls.get("upstream", 0),
     )
 

@@ -42,8 +42,8 @@ HOLDERS_SHOWN_MAX: Final = 10_000
 PULLS_SHOWN: Final = 100
 
 RULES_HELP: Final = (
-    "What counts for each registry now, by the file and by what other nodes protect. authorize: open gives what any "
-    "node holds to every process of every node; upstream only to those whom the registry lets in."
+    "The rules that apply to each registry now, from the file and from other nodes. authorize: open serves any node's "
+    "images to every process on every node; upstream serves only clients that the registry authorizes."
 )
 
 _SECRET: Final = ("secret", "token", "password")
@@ -106,6 +106,7 @@ class Views:
             "members": dict(Counter(each["state"] for each in self.members())),
             "index": {name: getattr(gauges, name) for name in ("keys", "pairs", "owners_behind", "lag_seconds")},
             "client_bytes": by_source,
+            "repeated_bytes": self.metrics.repeats.bytes,
             "peer_bytes": self.metrics.peer_bytes_given(),
             "upstream_bytes": self.metrics.fetched_bytes(),
             "new_containers": self.metrics.new_containers(),

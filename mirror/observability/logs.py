@@ -47,6 +47,12 @@ def configure_logs(level: str, form: str) -> None:
     logging._srcfile = None  # noqa: SLF001 (as it says there)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)
+    logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
+
+
+def _is_no_cancellation(record: logging.LogRecord) -> bool:
+    """When `grace_s` runs out, uvicorn logs how many responses it cancels, and then a traceback for each."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 class AnswerRecord(logging.LogRecord):

@@ -20,6 +20,7 @@ from prometheus_client.registry import CollectorRegistry
 
 from mirror.content.trace import HERD, MISSES, What
 from mirror.observability.gossip_metrics import GossipCollector
+from mirror.observability.repeats import Repeats
 from mirror.oci import DOCKER_LIST, OCI_INDEX, Kind
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class Metrics:
     def __init__(self, zone: str = "", version: str = "") -> None:
         self.registry = CollectorRegistry()
         self.zone = zone
+        self.repeats = Repeats()
         self._registries: set[str] = set()
         self._faces: dict[str, FaceObserver] = {}
         self.requests = self._counter(
@@ -288,8 +290,10 @@ class FaceObserver:
         metrics, source, size = self._metrics, answer.source, answer.progress()
         self._count(answer)
         del self._counted[answer]
-        if self._face == "client" and answer.complete and _is_image(answer):
-            self._pulls(source).inc()
+        if self._face == "client" and answer.complete:
+            if is_pull := _is_image(answer):
+                self._pulls(source).inc()
+            metrics.repeats.note(answer, is_pull=is_pull)
         if not answer.complete:
             metrics.incomplete.labels(self._face, source).inc()
         took_s = answer.duration_s - answer.first_byte_s

@@ -17,6 +17,7 @@ import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from mirror.observability.repeats import OWN_CLIENT as OWN_CLIENT  # noqa: PLC0414 (a released name)
 from mirror.oci import Kind
 
 if TYPE_CHECKING:
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
 
 QUIET_S: Final = 10.0
 """So long after the last sign of a pull prefetching goes on. Less interrupts it more often during one."""
-OWN_CLIENT: Final = "skvaller-prefetch"
-"""How the worker's own client calls itself, where it is not the runtime that pulls."""
 
 
 class PodPulls:
