@@ -209,6 +209,10 @@ class Node:
         """Grows whenever `keys_in_group` may give another answer than before."""
         return self._replica.set.index.group_changes
 
+    def groups_grown_since(self, changes: int) -> list[bytes]:
+        """The groups that got a new key since `group_changes` had this value. Takes time only for those."""
+        return self._replica.set.index.groups_grown_since(changes)
+
     async def keys_beginning_with(self, prefix: bytes) -> list[bytes]:
         """The keys that begin so and that any member holds, in no order; looked for in steps, as there may be many."""
         assert prefix, "a key that is gone is empty"

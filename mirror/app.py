@@ -211,7 +211,9 @@ async def run_agent(
         async with asyncio.TaskGroup() as tasks:
             may_list = asyncio.Event()
             background = [
-                tasks.create_task(cluster.advertise(store, quarantine.heard, metrics.store_event, after=may_list)),
+                tasks.create_task(
+                    cluster.advertise(store, quarantine.heard, metrics.store_event, after=may_list, notebook=store)
+                ),
                 tasks.create_task(cluster.cluster_tags.keep_tidy()),
                 tasks.create_task(live.watch()),
             ]
@@ -449,6 +451,8 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         agent.policy,
         remember=store.remember,
         clock=time.time,
+        copies=cluster.count_copies,
+        kept=lambda registry: metrics.deleted_tags.labels(metrics.registry_label(registry)).inc(),
     )
     lists = KnownLists(upstream, authorization, cluster.cluster_tags, holdings, agent.policy, clock=time.time)
     admission = Admission(pull, lists, tags, authorization, agent.policy, named=pull.named)
@@ -559,6 +563,8 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         journal,
         agent.policy,
         sources.peers.paths.closed,
+        cluster.cluster_tags,
+        cluster.count_copies,
     )
 
     def rules() -> list[dict[str, Any]]:

@@ -34,6 +34,7 @@ PURE = (
     "gossip/wire",
     "mirror/access/policy.py",
     "mirror/cluster/keys.py",
+    "mirror/cluster/meaning.py",
     "mirror/cluster/members.py",
     "mirror/cluster/protection.py",
     "mirror/errors.py",

@@ -19,7 +19,7 @@ from array import array
 from bisect import bisect_left
 from contextlib import contextmanager
 from functools import reduce
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from operator import xor
 from typing import TYPE_CHECKING, Final
 
@@ -53,6 +53,7 @@ class Index:
         self._free_slots: list[int] = []
         self.slots_claimed = 0
         self._groups: dict[bytes, dict[int, None]] = {}
+        self._grown_at: dict[bytes, int] = {}  # `group_changes` when a group last got a key; the latest comes last
         self.group_changes = 0
         """Grows whenever a key comes to a group or goes from it."""
 
@@ -133,6 +134,10 @@ class Index:
         """All groups that a key belongs to."""
         return list(self._groups)
 
+    def groups_grown_since(self, changes: int) -> list[bytes]:
+        """The groups that got a key since `group_changes` had this value."""
+        return list(takewhile(lambda group: self._grown_at[group] > changes, reversed(self._grown_at)))
+
     def keys_in_group(self, group: bytes) -> list[bytes]:
         """The keys of a group that anybody holds, sorted."""
         return sorted(self._keys[identity] for identity in self._groups.get(group, ()))
@@ -205,6 +210,8 @@ class Index:
         if group is not None:
             self._groups.setdefault(group, {})[identity] = None
             self.group_changes += 1
+            self._grown_at.pop(group, None)
+            self._grown_at[group] = self.group_changes
         return identity
 
     def _drop_key(self, identity: int) -> None:
@@ -216,7 +223,7 @@ class Index:
             del members[identity]
             self.group_changes += 1
             if not members:
-                del self._groups[group]
+                del self._groups[group], self._grown_at[group]
         if self._pins:
             self._pinned_ids.append(identity)
         else:

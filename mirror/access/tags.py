@@ -1,16 +1,13 @@
-"""Tags: what does this name mean now? From the answer on all is by digest.
+"""Resolves a tag to a digest. From then on a pull is by digest.
 
-Who says it is a matter of policy (`mirror.access.policy.Tags`). Mostly that is the registry, asked with the client's
-own credentials: what it says is *verified*, and told to all nodes. With `cluster` a node that is told so asks nobody
-until the TTL is over. When the registry does not answer in time, the last that the cluster knew is good enough, for
-those who are let in (`mirror.access.authorization`).
+The policy says who resolves it (`mirror.access.policy.Tags`). Usually that is the registry, asked with the client's own
+credentials, and all nodes learn the answer. With `cluster` they use that answer until the TTL is over. When the
+registry does not answer in time, the rule in `mirror.cluster.meaning` applies, for authorized clients only. With
+`deleted = "keep"` it also applies when the registry answers 404.
 
-Nodes ask a registry together, unless it is protected (`mirror.herd.tags`). What it said to another node is verified as
-of then, and how old it may be is a matter of policy as well.
-
-One question at a time: those who ask the same, in the same way and with the same credentials, share the answer; not
-those who know of an invalidation since it was asked. It is waited for as long as nothing is known here; else for
-`BUDGET_S`, and what comes later is noted for the next one.
+Nodes ask a registry together, unless it is protected (`mirror.herd.tags`). On one node, clients with the same question
+and credentials share one request, unless the tag was invalidated in between. If the cluster knows a meaning, they wait
+for `BUDGET_S` at most, and a later answer is kept for the next client.
 """
 
 from __future__ import annotations
@@ -18,12 +15,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from mirror.access.policy import Deleted
 from mirror.access.policy import Tags as Rule
-from mirror.errors import NotFoundError, SourceError, UnavailableError
+from mirror.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.herd.tags import Meaning
 from mirror.oci import Descriptor, Digest, Tag
+from mirror.upstream.refusals import InconclusiveError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -73,8 +72,34 @@ class Knowledge(Protocol):
         ...
 
 
+class Deletion(NamedTuple):
+    """What to do about a tag that the registry no longer has: the image to serve, if any, and the reason in words."""
+
+    kept: Digest | None
+    reason: str
+
+
+def judge_deletion(known: Known, copies: Callable[[Digest], int], policy: Policy, registry: str) -> Deletion | None:
+    """Apply the `deleted` rule after a 404; None if no node can serve the tag's image."""
+    count = copies(known.last) if known.last else 0
+    if not count:
+        return None
+    held = f"the registry does not have this tag, but {count} node{' holds' if count == 1 else 's hold'} {known.last}"
+    if policy.is_protected(registry):
+        return Deletion(None, f"{held}; deleted tags of a protected registry are never served")
+    if known.recalled:
+        return Deletion(None, f"{held}; it is not served, because the tag was invalidated")
+    if policy.of(registry).deleted is not Deleted.KEEP:
+        return Deletion(None, f'{held}; to serve it, set deleted = "keep" in [registries."{registry}"]')
+    return Deletion(known.last, f'{held}; it is served because of deleted = "keep"')
+
+
 class Tags:
-    """Explains tags; `objects` describes what they mean, and `remember` is told what the registry said."""
+    """Resolves tags.
+
+    `objects` describes manifests, and `remember` gets the registry's answers. `copies` counts the nodes that can serve
+    an image, and `kept` is called with the registry whenever a deleted tag is served.
+    """
 
     def __init__(
         self,
@@ -86,7 +111,11 @@ class Tags:
         *,
         remember: Callable[[Request, Digest], Awaitable[None]],
         clock: Callable[[], float],
+        copies: Callable[[Digest], int] = lambda _: 0,
+        kept: Callable[[str], None] = lambda _: None,
     ) -> None:
+        self._copies = copies
+        self._kept = kept
         self._objects = objects
         self._together = together
         self._authorization = authorization
@@ -120,6 +149,19 @@ class Tags:
                 raise
             log.warning("%s:%s is the cluster's last known: %s", repository, tag, error)
             return await self._describe(request, last)
+        except RefusedError as refusal:
+            known = self._knowledge.known(repository, tag, self._clock())
+            deletion = refusal.status == 404 and judge_deletion(
+                known, self._copies, self._policy(), repository.registry
+            )
+            if not deletion:
+                raise
+            log.warning("%s:%s: %s", repository, tag, deletion.reason)
+            if deletion.kept is None:
+                raise
+            descriptor = await self._describe(request, deletion.kept)
+            self._kept(repository.registry)
+            return descriptor
 
     async def _describe(self, request: Request, digest: Digest) -> Descriptor:
         descriptor = await self._objects.resolve(request.by_digest(digest))
@@ -138,9 +180,7 @@ class Tags:
         )
         asking = self._asking.get(question)
         if asking is None:
-            asking = self._asking[question] = asyncio.create_task(
-                self._verify(request, request.reference, known.invalidated_at)
-            )
+            asking = self._asking[question] = asyncio.create_task(self._verify(request, request.reference, known))
             asking.add_done_callback(lambda task: self._answered(question, task))
         registry = request.repository.registry
         budget_s = SILENT_BUDGET_S if registry in self._silent else BUDGET_S
@@ -150,7 +190,7 @@ class Tags:
             raise UnavailableError(f"{registry} did not answer within {budget_s:g} s")
         return asking.result()
 
-    async def _verify(self, request: Request, tag: Tag, invalidated_at: int) -> Descriptor:
+    async def _verify(self, request: Request, tag: Tag, known: Known) -> Descriptor:
         repository = request.repository
         rules = self._policy().of(repository.registry)
         asked_at = self._clock()  # what was asked before an invalidation must not count as verified after it
@@ -158,8 +198,10 @@ class Tags:
             meaning = Meaning(await self._authorization.resolve(request))
         else:
             age_max_s = rules.tag_age_max_s(repository.name, tag)
-            meaning = await self._together.meaning(request, age_max_s, invalidated_at)
+            meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)
         digest, at = meaning.descriptor.digest, asked_at - meaning.age_s
+        if not meaning.age_s:
+            at = known.date_of_answer(digest, at)
         self._knowledge.verified(repository, tag, digest, at, min(RENEWAL_S, rules.tag_ttl_s))
         await self._remember(request, digest)
         return meaning.descriptor
@@ -167,5 +209,9 @@ class Tags:
     def _answered(self, question: _Question, task: asyncio.Task[Descriptor]) -> None:
         del self._asking[question]
         # Whoever still waits is told of an error; that nobody does is none.
-        if not task.cancelled() and not isinstance(task.exception(), UnavailableError):
+        if not task.cancelled() and not _is_silence(task.exception()):
             self._silent.discard(question[0].registry)
+
+
+def _is_silence(error: BaseException | None) -> bool:
+    return isinstance(error, UnavailableError) and not isinstance(error, InconclusiveError)

@@ -38,6 +38,10 @@ class Advertised:
         """How many elements there was no room for."""
         return len(self._content) + len(self._tags) - len(self._told)
 
+    def has(self, key: bytes) -> bool:
+        """Whether the store has an object, be it left out or not."""
+        return key in self._content
+
     def add(self, key: bytes) -> None:
         """The store has an object."""
         self._content[key] = None
@@ -61,6 +65,8 @@ class Advertised:
     def changes(self) -> tuple[list[bytes], list[bytes]]:
         """What to withdraw, and then what to add, since this was asked last."""
         changed, self._changed = self._changed, {}
+        if not changed:
+            return [], []
         if self._told and len(self._told) + len(changed) < self._elements_max:
             return self._follow(changed)
         before, self._told = self._told, {}

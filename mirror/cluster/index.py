@@ -14,13 +14,14 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.cluster.advertised import Advertised
-from mirror.cluster.keys import TagElement, TagFact, content_key, tag_group
+from mirror.cluster.keys import TagElement, TagFact, content_key, incomplete_key, tag_group
 from mirror.cluster.members import Holder, Target
 from mirror.cluster.protection_exchange import ProtectionExchange
 from mirror.cluster.roster import Place, Roster
 from mirror.cluster.switch_log import SwitchLog
+from mirror.cluster.tag_notes import TagNotes
 from mirror.cluster.tags import ClusterTags
-from mirror.cluster.uses import ClusterUses
+from mirror.cluster.uses import MEMBERS_MAX, ClusterUses
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from mirror.cluster.protection import Protection
     from mirror.oci import Digest, Repository, Tag
     from mirror.stores import Store, StoreEvent
+    from mirror.stores.notes import Notebook
 
 T = TypeVar("T")
 log = logging.getLogger("mirror.cluster")
@@ -64,6 +66,7 @@ class Cluster:
         self._live: list[Member] = []
         self._tags: dict[tuple[Repository, Tag], bytes] = {}
         self._advertised = Advertised()
+        self._publishing = asyncio.Lock()
         self._left_out = 0
         self.cluster_tags = ClusterTags(node)
         """What nodes tell each other of tags."""
@@ -87,47 +90,75 @@ class Cluster:
         return [holder for holder in holders if holder is not None]
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        """The last that a tag was known to mean, however long ago."""
-        return self.cluster_tags.known(repository, tag, time.time()).last
+        """What a tag means without the registry, for display: also if only an import for another platform has it."""
+        return self.cluster_tags.known(repository, tag, time.time()).shown
+
+    def without_layers(self, image: Digest) -> set[str]:
+        """The members, this node included, that have an image's manifest but cannot serve all of its layers."""
+        key = incomplete_key(image)
+        members = self._node.holders(key, MEMBERS_MAX)
+        return {each.name for each in members} | ({self._node.me.name} if self._node.holds(key) else set())
+
+    def count_copies(self, image: Digest) -> int:
+        """How many members, this node included, can serve an image."""
+        key = content_key(image)
+        holders = len(self._node.holders(key, MEMBERS_MAX)) + self._node.holds(key)
+        return max(0, holders - len(self.without_layers(image)))
 
     async def advertise(
-        self, store: Store, *listeners: Callable[[StoreEvent], None], after: asyncio.Event | None = None
+        self,
+        store: Store,
+        *listeners: Callable[[StoreEvent], None],
+        after: asyncio.Event | None = None,
+        notebook: Notebook | None = None,
     ) -> None:
         """Keep this node's elements equal to what its store can serve, for as long as the agent runs.
 
-        The listeners are told of each change as well: a store has one watcher. Nothing begins before `after` is set.
+        The listeners get each change as well: a store has one watcher. Nothing begins before `after` is set. With a
+        `notebook`, what is known about tags is kept there (`mirror.cluster.tag_notes`).
         """
         if after is not None:
             await after.wait()
-        async with aclosing(store.watch()) as batches:
+        notes = noting = None
+        if notebook is not None:
+            notes = TagNotes(self._node, self.cluster_tags, notebook, self._advertised, publish=self._publish)
+        async with asyncio.TaskGroup() as tasks, aclosing(store.watch()) as batches:
             async for events in batches:
                 async for some in _in_steps(events):
                     for event in some:
-                        self._apply(event)
+                        self._apply(event, notes)
                         for listener in listeners:
                             listener(event)
-                withdrawn, new = self._advertised.changes()
-                async for some_keys in _in_steps(withdrawn):
-                    for key in some_keys:
-                        self._node.remove(key)
-                async for some_keys in _in_steps(new):
-                    self._node.add_all(some_keys)
-                self._count_left_out()
-                self.listed.set()
+                await self._publish()
+                if notes is None:
+                    self.listed.set()
+                elif noting is None:
+                    noting = tasks.create_task(notes.run(self.listed))
 
-    def _apply(self, event: StoreEvent) -> None:
-        match event:
-            case ContentAdded(digest):
-                self._advertised.add(content_key(digest))
-            case ContentRemoved(digest):
-                self._advertised.remove(content_key(digest))
-            case TagSet(repository, tag, digest, at):
-                self._forget_tag(repository, tag)
-                key = TagElement(TagFact.STORED, at, digest, tag_group(repository, tag)).key
-                self._tags[repository, tag] = key
-                self._advertised.add_tag(key, content_key(digest))
-            case _:
-                self._forget_tag(event.repository, event.tag)
+    async def _publish(self) -> None:
+        """Send what changed in `_advertised`."""
+        async with self._publishing:
+            withdrawn, new = self._advertised.changes()
+            async for some in _in_steps(withdrawn):
+                for key in some:
+                    self._node.remove(key)
+            async for some in _in_steps(new):
+                self._node.add_all(some)
+            self._count_left_out()
+
+    def _apply(self, event: StoreEvent, notes: TagNotes | None) -> None:
+        if isinstance(event, ContentAdded):
+            self._advertised.add(content_key(event.digest))
+        elif isinstance(event, ContentRemoved):
+            self._advertised.remove(content_key(event.digest))
+        elif notes is None:
+            self._forget_tag(event.repository, event.tag)
+            if isinstance(event, TagSet):
+                key = TagElement(TagFact.STORED, event.at, event.digest, tag_group(event.repository, event.tag)).key
+                self._tags[event.repository, event.tag] = key
+                self._advertised.add_tag(key, content_key(event.digest))
+        if notes is not None:
+            notes.heard(event)
 
     def member(self, name: str) -> Holder | None:
         """How to reach a visible member."""

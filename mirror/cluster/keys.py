@@ -182,6 +182,14 @@ class Known:
         return self.meaning.digest if self.meaning else self.verified or self.stored
 
     @property
+    def shown(self) -> Digest | None:
+        """The same; or, if no import runs on this node, the newest one for any platform."""
+        if self.meaning or self.last:
+            return self.last
+        newest = max((each for each in self.facts if each.digest), key=lambda each: each.at_ms, default=None)
+        return newest.digest if newest else None
+
+    @property
     def answer(self) -> Fact | None:
         """The newest push, removal or answer of the registry."""
         return self.meaning if self.meaning and self.meaning.is_answer else None
@@ -190,6 +198,16 @@ class Known:
         """The date for a new answer: after the newest known one, also if that came from a clock that is ahead."""
         now_ms, answer = int(now * 1000), self.answer
         return max(now_ms, answer.at_ms + 1) if answer and not answer.is_future(now_ms) else now_ms
+
+    def date_of_answer(self, digest: Digest, asked_at: float) -> float:
+        """The date for the registry's answer to a question that was asked with this knowledge.
+
+        Elements count whole seconds, and clocks differ. The answer still has to outrank what it contradicts.
+        """
+        at = max(asked_at, self.invalidated_at + 1)
+        if self.answer and self.answer.digest != digest and not self.answer.is_future(int(asked_at * 1000)):
+            at = max(at, self.answer.at_ms // 1000 + 1)
+        return at
 
     def fresh(self, now: float, ttl_s: float) -> Digest | None:
         """What it means, if that was verified less than `ttl_s` ago and not invalidated since."""

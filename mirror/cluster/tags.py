@@ -58,14 +58,14 @@ class ClusterTags:
 
     def known(self, repository: Repository, tag: Tag, now: float) -> Known:
         """What this node and the others know of a tag."""
-        return self.known_by_group(tag_group(repository, tag), now)
+        return self._known(tag_group(repository, tag), now)
 
     def tags(self, repository: Repository, now: float) -> list[Tag]:
         """The tags of a repository that this node and the others know a meaning of, in no order."""
         prefix = f"{repository}:".encode()
         tags = []
         for group in self._node.groups():
-            if group.startswith(prefix) and self.known_by_group(group, now).last is not None:
+            if group.startswith(prefix) and self._known(group, now).last is not None:
                 with suppress(InvalidReferenceError, UnicodeDecodeError):
                     tags.append(Tag.parse(group.removeprefix(prefix).decode()))
         return tags
@@ -133,14 +133,18 @@ class ClusterTags:
         if latest_switch is not None and latest_switch != self._switch:
             self._take_up(latest_switch)
         for element in list(self._said.values()):
-            latest = self.known_by_group(element.group, now)
+            latest = self._known(element.group, now)
             outdated = element.word is TagFact.VERIFIED and latest.verified != element.digest
             if outdated or element.at <= now - VERIFIED_S_MAX:
                 self._unsay(element)
 
-    def known_by_group(self, group: bytes, now: float) -> Known:
-        """The same as `known`, for a group of `mirror.cluster.keys`."""
-        facts, verified, now_ms = [], [], int(now * 1000)
+    def facts(self, group: bytes, now: float) -> list[Fact]:
+        """All that any node states about the tag of a group."""
+        return self._read(group, now)[0]
+
+    def _read(self, group: bytes, now: float) -> tuple[list[Fact], tuple[int, Digest | None]]:
+        """The facts, and the newest answer that a running agent vouches for."""
+        facts, verified = [], []
         for key in self._node.keys_in_group(group):
             if noted := parse_fact(key):
                 facts.append(noted[1])
@@ -150,8 +154,11 @@ class ClusterTags:
                 facts.append(element.fact)
                 if element.word is TagFact.VERIFIED:
                     verified.append((element.at, element.digest))
+        return facts, max(verified, default=(0, None))
+
+    def _known(self, group: bytes, now: float) -> Known:
+        (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
         meaning, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
-        verified_at, digest = max(verified, default=(0, None))
         if meaning is None or meaning.digest != digest:
             verified_at, digest = 0, None
         stored = meaning

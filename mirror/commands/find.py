@@ -20,8 +20,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         commands,
         "find",
         "which nodes have an image or a digest",
-        "Tell which nodes have an image (its manifest) or a digest, as far as this machine's agent knows. A part of an "
-        "image's name lists the images that have it in theirs.",
+        "List the nodes that can serve an image or a digest, according to this machine's agent. Part of a name lists "
+        "all images that contain it.",
         find_lines,
     )
     find.add_argument(
@@ -46,3 +46,6 @@ def find_lines(found: dict[str, Any]) -> Iterator[str]:
             for each in found["holders"]
         ]
         yield from table_lines(["name", "zone", "state"], rows)
+    if lacking := found.get("without_layers"):
+        yield ""
+        yield f"These nodes have the image but not its layers, so they cannot serve it: {printable(', '.join(lacking))}"

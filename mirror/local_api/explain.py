@@ -9,13 +9,18 @@ Of an index only those manifests are looked into that some node has, or that are
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol
 
+from mirror.access.tags import Knowledge, judge_deletion
+from mirror.cluster.meaning import Origin
 from mirror.cluster.members import Index
 from mirror.content.manifest import descriptors
-from mirror.content.platforms import HERE
+from mirror.content.platforms import HERE, platform_of, preference
 from mirror.content.source import FirstOf, Request, read_all
 from mirror.errors import NotFoundError, RefusedError, SourceError
 from mirror.oci import (
@@ -42,6 +47,14 @@ PARTS_MAX: Final = 1000
 CANDIDATES_SHOWN_MAX: Final = 16
 ANSWER_S_MAX: Final = 20.0
 """For everything; what was not found out by then is told as such."""
+
+_ORIGINS: Final = {
+    Origin.PUSH: "it was pushed",
+    Origin.REGISTRY: "the registry said so",
+    Origin.PULL: "a node pulled it without the agent",
+    Origin.IMPORT: "it was imported",
+    Origin.NAME: "a node gave it this name",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +134,9 @@ class Explainer:
     policy: Callable[[], Policy]
     closed: Callable[[], Mapping[str, str]] = dict
     """The peers to which the path does not work, each with the reason (`mirror.peers.paths`)."""
+    knowledge: Knowledge | None = None
+    """All facts about a tag. Without them only its last known digest is reported."""
+    copies: Callable[[Digest], int] = field(default=lambda _: 0)
 
     async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
         """Explain an image, or a blob by its digest. Raises `SourceError` when nobody says what its tag means."""
@@ -144,11 +160,29 @@ class Explainer:
         try:
             descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
         except SourceError as error:
-            known = self.cluster.last_known(repository, reference)
-            if known is None:
-                raise
-            return known, f"the last that the cluster knew, since {error}"
+            return self._meaning_in_cluster(repository, reference, error)
         return descriptor.digest, "the registry says so now"
+
+    def _meaning_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
+        digest = self.cluster.last_known(repository, tag)
+        if digest is None:
+            raise error
+        words = f"the last that the cluster knew, since {error}"
+        if self.knowledge is None:
+            return digest, words
+        known = self.knowledge.known(repository, tag, time.time())
+        if known.meaning is None:
+            others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
+            return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
+        words += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
+        if isinstance(error, RefusedError) and error.status == 404:
+            deletion = judge_deletion(known, self.copies, self.policy(), repository.registry)
+            if deletion is None:
+                return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
+            return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
+        if not self.copies(digest):
+            words += ". No node can serve all of this image, and an older one is never served in its place"
+        return digest, words
 
     async def _walk(self, parts: list[Part], repository: Repository, root: Part, *, mirrored: bool) -> bool:
         """Add every object, from the top down; whether all of them fit."""
@@ -164,7 +198,7 @@ class Explainer:
             await self._decide(part, request)
             if not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the rules for registries leave it to the registry itself"
-            if kind is Kind.MANIFEST and (part.source != "upstream" or part.platform in {"", HERE}):
+            if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
                 for child in await self._look_into(part, request):
                     if (digest := Digest.parse(child.digest)) not in seen:
                         seen.add(digest)
@@ -234,6 +268,13 @@ class Explainer:
         return self.journal.last(repository.registry, f"{repository.name}/{kind.value}/{reference}")
 
 
+def _date(at_ms: int) -> str:
+    with suppress(ValueError, OverflowError, OSError):
+        if at_ms:
+            return f"on {datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d at %H:%M:%S} UTC"
+    return "at an unknown time"
+
+
 def without_answer(error: SourceError) -> str:
     """Why a registry that was asked without credentials did not help, and what that may mean."""
     match error:
@@ -268,7 +309,5 @@ def _reason(first: Candidate, count: int) -> str:
 def _children(manifest: bytes) -> Iterator[Part]:
     """The objects that a manifest lists. Raises ValueError for what is none."""
     for each in descriptors(manifest):
-        where = each.descriptor.get("platform")
-        names = ("os", "architecture", "variant")
-        place = "/".join(str(where[name]) for name in names if name in where) if isinstance(where, dict) else ""
+        place = platform_of(each.descriptor.get("platform"))
         yield Part(each.role, str(each.digest), str(each.descriptor.get("mediaType", "")), each.size, place)

@@ -118,10 +118,13 @@ class Images:
     def _image(self, repository: Repository, tag: Tag) -> Image | None:
         """What nodes have under a name: what it was last known to mean, or else the latest that is there."""
         known = self._cluster.cluster_tags.known(repository, tag, time.time())
-        for digest in filter(None, (known.last, known.stored)):
+        for digest in filter(None, (known.shown, known.stored)):
             key = content_key(digest)
             here, holders = self._node.holds(key), self._node.holders(key, HOLDERS_MAX)
             if here or holders:
+                lacking = self._cluster.without_layers(digest)
+                holders = [holder for holder in holders if holder.name not in lacking]
+                here = here and self._node.me.name not in lacking
                 zones = {holder.zone for holder in holders} | ({self._node.me.zone} if here else set())
                 return Image(f"{repository}:{tag}", digest, len(holders) + here, len(zones), here)
         return None

@@ -149,12 +149,14 @@ class Views:
         if not what.strip():
             raise QuestionError(400, "what: an image, a part of its name, or a digest")
         digest, images = self._meant(what.strip())
-        holders = self._holders(digest) if digest else []
+        lacking = self.cluster.without_layers(digest) if digest and images else set()
+        holders = [each for each in self._holders(digest) if each["name"] not in lacking] if digest else []
         return {
             "what": what,
             "images": [{"name": name, "digest": str(each), "holders": self._count(each)} for name, each in images],
             "digest": str(digest) if digest else None,
             "holders": holders,
+            "without_layers": sorted(lacking)[:HOLDERS_SHOWN_MAX],
             "zones": dict(Counter(each["zone"] for each in holders)),
             "meant": self._elsewhere(what.strip()),
         }
@@ -225,8 +227,7 @@ class Views:
         return self.cluster.last_known(*meant) if meant else None
 
     def _count(self, digest: Digest) -> int:
-        key = content_key(digest)
-        return len(self.node.holders(key, HOLDERS_SHOWN_MAX)) + self.node.holds(key)
+        return self.cluster.count_copies(digest)
 
     def _holders(self, digest: Digest) -> list[dict[str, Any]]:
         key = content_key(digest)

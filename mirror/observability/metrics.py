@@ -87,6 +87,9 @@ class Metrics:
         self.upstream_bytes = self._counter("upstream_bytes", "Bytes of content fetched from registries.", "registry")
 
         self.misses = self._counter("misses", "Sources that did not give an object, and why.", "source", "reason")
+        self.deleted_tags = self._counter(
+            "deleted_tags_served", "Requests for a tag that the registry has deleted, served from nodes.", "registry"
+        )
         self.hedges = self._counter("hedges", "Second peers asked because the first was slow to answer.")
         self.stalls = self._counter("stalls", "Peers left because they gave much less than others do.")
         self.resumes = self._counter("resumes", "Answers that went on from another source, by that source.", "source")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from mirror import released
 from mirror.content.source import PromptSource
+from mirror.stores.notes import Notebook
 
 if TYPE_CHECKING:
     import socket
@@ -130,7 +131,7 @@ class Holdings(PromptSource, Protocol):
         ...
 
 
-class Store(Holdings, Protocol):
+class Store(Holdings, Notebook, Protocol):
     """This node's own content."""
 
     def watch(self) -> AsyncGenerator[list[StoreEvent], None]:

@@ -10,6 +10,7 @@ form of `org.opencontainers.image.ref.name` open; here it is the whole name, `re
 from __future__ import annotations
 
 from codecs import BOM_UTF8
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +21,7 @@ from mirror.oci import OCI_INDEX, Digest, InvalidReferenceError, Repository, Tag
 from mirror.stores.tags import TagName, TagRecord
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Mapping, Sequence
 
     from mirror.oci import Descriptor
 
@@ -31,6 +32,8 @@ of a document that is rewritten for every new tag."""
 REF_NAME: Final = "org.opencontainers.image.ref.name"
 CONTAINERD_NAME: Final = "io.containerd.image.name"
 LEARNED_AT: Final = "io.skvaller.learned-at"
+NOTES: Final = "io.skvaller.tags."
+"""Followed by a digest, this annotation of the index holds that image's notes (`mirror.stores.notes`)."""
 
 
 class BrokenIndexError(ValueError):
@@ -81,6 +84,25 @@ class LayoutIndex:
         found = (_digest_of(entry) for entry in self.document["manifests"])
         return frozenset(digest for digest in found if digest is not None)
 
+    @property
+    def notes(self) -> dict[Digest, list[str]]:
+        """The notes of all images."""
+        found = {}
+        for name, text in _annotations(self.document).items():
+            if name.startswith(NOTES):
+                with suppress(InvalidReferenceError):
+                    found[Digest.parse(name.removeprefix(NOTES))] = str(text).splitlines()
+        return found
+
+    def with_notes(self, notes: Mapping[Digest, Sequence[str]]) -> LayoutIndex:
+        """The index in which some images have other notes, or none."""
+        changed = {f"{NOTES}{digest}": "\n".join(lines) for digest, lines in notes.items()}
+        merged = {**_annotations(self.document), **changed}
+        annotations = {name: text for name, text in merged.items() if text or name not in changed}
+        if annotations == _annotations(self.document):
+            return self
+        return LayoutIndex({**self.document, "annotations": annotations})
+
     def with_tag(self, name: TagName, at: int, descriptor: Descriptor) -> LayoutIndex:
         """The index in which `name` means `descriptor`, learned at `at`; beyond `TAGS_MAX` the oldest tag goes."""
         repository, tag = name
@@ -107,8 +129,9 @@ class LayoutIndex:
         return self._of([old for place, old in enumerate(kept) if place not in surplus])
 
     def without(self, digests: Collection[Digest]) -> LayoutIndex:
-        """The index without the entries of these digests."""
-        return self._of([entry for entry in self.document["manifests"] if _digest_of(entry) not in digests])
+        """The index without the entries and the notes of these digests."""
+        kept = self._of([entry for entry in self.document["manifests"] if _digest_of(entry) not in digests])
+        return kept.with_notes(dict.fromkeys(digests, ()))
 
     def _of(self, manifests: list[dict[str, Any]]) -> LayoutIndex:
         return LayoutIndex({**self.document, "manifests": manifests})

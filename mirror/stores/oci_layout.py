@@ -34,12 +34,13 @@ from mirror.stores.layout_files import LayoutFiles, PartialBlob
 from mirror.stores.layout_index import BrokenIndexError, LayoutIndex
 from mirror.stores.layout_ingest import LayoutIngest
 from mirror.stores.manifests_in_memory import MANIFEST_BYTES_KEPT_MAX, ManifestsInMemory, manifest_content
+from mirror.stores.notes import Arrival
 from mirror.stores.referring import find_referring
 from mirror.stores.tags import TagName, TagRecord, changes
 from mirror.stores.whole_files import is_fault_of_file, is_whole
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator
+    from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from mirror.content.source import Request
@@ -198,6 +199,22 @@ class OciLayout:
         while len(self._awaited) > AWAITED_TAGS_MAX:
             del self._awaited[next(iter(self._awaited))]
         await self._change(self._write_tags())
+
+    async def read_notes(self) -> dict[Digest, list[str]]:
+        """The notes in index.json."""
+        return self._index.notes
+
+    async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
+        """Replace the notes of some images; returns those that are here. Raises `UnavailableError`."""
+        return await self._change(self._write_notes(notes))
+
+    async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
+        """A tag with a date came from the registry. Other programs write none: their images are imports."""
+        return [Arrival(each.at * 1000, pulled=each.at > 0) for each in tags]
+
+    def blob_file(self, digest: Digest) -> Path:
+        """Where the layout keeps an object."""
+        return self._files.file(digest)
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
         """The listing, then every change; ends only by an error that nothing here can mend."""
@@ -360,6 +377,18 @@ class OciLayout:
             self._adopt(await in_thread(self._files.edit_index, change))
         except OSError as error:
             _log.warning("cannot write %s: %s", self._files.index, error)
+
+    async def _write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
+        here = {digest: lines for digest, lines in notes.items() if digest in self._blobs}
+
+        def change(index: LayoutIndex) -> LayoutIndex:
+            return index.with_notes({each: () for each in index.notes if each not in self._blobs} | here)
+
+        try:
+            self._adopt(await in_thread(self._files.edit_index, change))
+        except OSError as error:
+            raise UnavailableError(f"cannot write {self._files.index}: {error}") from error
+        return here
 
     async def _opened(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor]:
         """An object's file, which is as long as it was when it was kept. Raises `SourceError`."""

@@ -122,6 +122,12 @@ def pulls() -> Iterator[Stat | TimeSeries]:
         stacked=True,
     )
     yield lines(
+        "Deleted tags served",
+        'The registry no longer has these tags. Nodes serve them because of deleted = "keep".',
+        "ops",
+        (rate("skvaller_deleted_tags_served_total", "registry"), "{{registry}}"),
+    )
+    yield lines(
         "Why a source did not give an object",
         "absent of the store and of peers is usual for what is new to the cluster.",
         "ops",

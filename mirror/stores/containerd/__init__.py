@@ -8,8 +8,9 @@ Two independent halves:
   files, never through containerd.
 - `names` follows the image records by gRPC (`client`): which tag means which manifest.
 
-All that it ever changes in containerd is a lease of its own: `pins` holds content that would be thrown away, when
-that is wanted; `unpinned` is for when it is not. (`mirror.prefetch` writes layers into containerd, also by `client`.)
+It changes two things in containerd. `labels` keeps what is known about tags on their manifests. And a lease of its
+own (`pins`) holds content that would be thrown away, when that is wanted; `unpinned` is for when it is not.
+(`mirror.prefetch` writes layers into containerd, also by `client`.)
 
 So content is served by digest from all namespaces and while containerd is down; names come from the configured
 namespaces, and the last known ones stay while containerd is down.

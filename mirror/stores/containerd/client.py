@@ -26,11 +26,21 @@ from mirror.stores.containerd.api.content_pb2 import (
     Info,
     InfoRequest,
     InfoResponse,
+    ListContentRequest,
+    ListContentResponse,
+    UpdateRequest,
     WriteContentRequest,
     WriteContentResponse,
 )
 from mirror.stores.containerd.api.events_pb2 import Envelope, SubscribeRequest
-from mirror.stores.containerd.api.images_pb2 import DeleteImageRequest, Image, ListImagesRequest, ListImagesResponse
+from mirror.stores.containerd.api.images_pb2 import (
+    DeleteImageRequest,
+    GetImageRequest,
+    GetImageResponse,
+    Image,
+    ListImagesRequest,
+    ListImagesResponse,
+)
 from mirror.stores.containerd.api.introspection_pb2 import PluginsRequest, PluginsResponse
 from mirror.stores.containerd.api.leases_pb2 import (
     AddResourceRequest,
@@ -98,8 +108,15 @@ class Containerd:
 
         self._plugins = call("introspection.v1.Introspection/Plugins", PluginsRequest, PluginsResponse)
         self._images = call("images.v1.Images/List", ListImagesRequest, ListImagesResponse)
+        self._image = call("images.v1.Images/Get", GetImageRequest, GetImageResponse)
         self._delete_image = call("images.v1.Images/Delete", DeleteImageRequest, Empty)
         self._content_info = call("content.v1.Content/Info", InfoRequest, InfoResponse)
+        self._update_content = call("content.v1.Content/Update", UpdateRequest, InfoResponse)
+        self._list_content = channel.unary_stream(
+            "/containerd.services.content.v1.Content/List",
+            request_serializer=ListContentRequest.SerializeToString,
+            response_deserializer=ListContentResponse.FromString,
+        )
         self._write = channel.stream_stream(
             "/containerd.services.content.v1.Content/Write",
             request_serializer=WriteContentRequest.SerializeToString,
@@ -135,6 +152,33 @@ class Containerd:
                 ListImagesRequest(), metadata=_in(namespace), timeout=CALL_TIMEOUT_S
             )
         return response.images
+
+    async def image(self, namespace: str, name: str) -> Image | None:
+        """One image record; None when there is none of that name."""
+        response = GetImageResponse()
+        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+            response = await self._image(GetImageRequest(name=name), metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
+        return response.image if response.HasField("image") else None
+
+    async def content_info(self, namespace: str, digest: Digest) -> Info | None:
+        """An object's labels and the time of its arrival in a namespace; None when it is not there."""
+        info = await self._info(namespace, digest, CALL_TIMEOUT_S)
+        return info if info.digest else None
+
+    async def labelled_content(self, namespace: str, label: str) -> list[Info]:
+        """The objects of a namespace that have a label."""
+        request = ListContentRequest(filters=[f'labels."{label}"'])
+        with _failures_told():
+            listing = self._list_content(request, metadata=_in(namespace), timeout=COLLECTION_TIMEOUT_S)
+            return [info async for response in listing for info in response.info]
+
+    async def set_content_labels(self, namespace: str, digest: Digest, labels: Mapping[str, str]) -> None:
+        """Set some labels of an object and leave the others. An empty value deletes one. A missing object is fine."""
+        assert labels, "without a mask containerd replaces all labels"
+        mask = UpdateRequest.FieldMask(paths=[f"labels.{name}" for name in labels])
+        request = UpdateRequest(info=Info(digest=str(digest), labels=labels), update_mask=mask)
+        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+            await self._update_content(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def content_labels(self, namespace: str, digest: Digest) -> Mapping[str, str]:
         """What is noted about an object in a namespace; nothing when it is not there."""

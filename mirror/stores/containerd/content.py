@@ -112,7 +112,7 @@ class ContentDirectory:
         """An object's size and the time of its commit (`st_mtime`). Raises `NotFoundError`, `UnavailableError`."""
         self._refuse_lacking(digest)
         with _failures_told(digest):
-            return await in_thread(os.stat, self._file(digest))
+            return await in_thread(os.stat, self.file(digest))
 
     async def size(self, digest: Digest) -> int:
         """The size of an object in bytes. Raises `NotFoundError`, `UnavailableError`."""
@@ -130,7 +130,7 @@ class ContentDirectory:
         """A small object, whole. Raises `NotFoundError` (also when it is larger), `UnavailableError`."""
 
         def read() -> bytes:
-            with self._file(digest).open("rb") as file:
+            with self.file(digest).open("rb") as file:
                 return file.read(bytes_max + 1)
 
         self._refuse_lacking(digest)
@@ -152,7 +152,7 @@ class ContentDirectory:
                 return descriptor, os.fstat(descriptor).st_size
 
         def open_file() -> tuple[int, int]:
-            return sized(os.open(self._file(digest), os.O_RDONLY | os.O_CLOEXEC))
+            return sized(os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC))
 
         if digest in self._spoilt:
             raise NotFoundError(f"containerd's file of {digest} is not whole")
@@ -213,7 +213,7 @@ class ContentDirectory:
         if digest in self._spoilt:
             return
         try:
-            self._spoilt[digest] = state or _state(self._file(digest))
+            self._spoilt[digest] = state or _state(self.file(digest))
         except OSError:
             return  # it is gone, which is told anyway
         _log.warning(
@@ -231,7 +231,7 @@ class ContentDirectory:
             self._quiet.reschedule(0)
 
     async def _inspect(self, digest: Digest) -> None:
-        file = self._file(digest)
+        file = self.file(digest)
         try:
             state = await in_thread(_state, file)
             if await in_thread(is_whole, file, digest):
@@ -270,7 +270,8 @@ class ContentDirectory:
                         yield batch
             await asyncio.sleep(POLL_INTERVAL_S if inotify is None else RESTART_PAUSE_S)
 
-    def _file(self, digest: Digest) -> Path:
+    def file(self, digest: Digest) -> Path:
+        """Where an object is, if it is here."""
         return self._path / "blobs" / digest.algorithm / digest.hex
 
     def _place(self, digest: Digest) -> str:
@@ -339,7 +340,7 @@ class ContentDirectory:
 
     def _is_mended(self, digest: Digest) -> bool:
         """Whether a file that was not whole was changed, and is now."""
-        file, before = self._file(digest), self._spoilt[digest]
+        file, before = self.file(digest), self._spoilt[digest]
         with suppress(OSError):
             state = _state(file)
             if state != before and is_whole(file, digest):
@@ -374,7 +375,7 @@ class ContentDirectory:
             elif digest is not None and event.mask & _ARRIVED and digest not in told:
                 self._spoilt.pop(digest, None)
                 with suppress(OSError):
-                    self.sizes[digest] = self._file(digest).stat().st_size
+                    self.sizes[digest] = self.file(digest).stat().st_size
                 told.add(digest)
                 batch.append(ContentAdded(digest))
             elif digest is not None and event.mask & _LEFT and digest in told:

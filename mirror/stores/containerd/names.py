@@ -1,9 +1,8 @@
 """The tags that a containerd knows, from its image records.
 
 A record is named like `docker.io/library/nginx:1.27`; those with a digest in their name (`...@sha256:...`, and
-`sha256:...`, which the CRI plugin makes beside them) say nothing new and are passed over. An event tells that a
-namespace changed; what it has now is listed afresh. A listing of every namespace costs a millisecond, needs no
-order among events, and makes up for any that was missed.
+`sha256:...`, which the CRI plugin makes beside them) say nothing new and are passed over. An event names the record
+that changed, and only that one is read again. A listing at intervals makes up for any event that was missed.
 
 While containerd is away the last known names stay: the content they mean is still on the disk.
 """
@@ -13,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing, suppress
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final
 
 from mirror import released
@@ -41,7 +41,10 @@ SOURCE_LABEL: Final = "containerd.io/distribution.source."
 """On what it pulled, containerd (1.3 and later) notes the registry in a label's name, the repositories in its value."""
 
 GATHER_S: Final = 0.05
-"""How long events are gathered before one listing answers them: one pull makes four within 10 ms."""
+"""How long events are gathered before their records are read: one pull makes four within 10 ms."""
+
+STEP_RECORDS: Final = 128
+"""Records of a listing that are compared in one turn of the event loop."""
 
 
 Meanings = dict[TagName, TagRecord]
@@ -56,6 +59,8 @@ class ImageNames:
         self._reconcile_interval_s = reconcile_interval_s
         self._absence = absence
         self._known: Meanings = {}
+        self._records: dict[TagName, dict[str, TagRecord]] = {}  # `index.docker.io/...` is a second name of a tag
+        self._versions: dict[str, int] = {}  # by name, a hash of the records in all namespaces
         self.answering_since: float | None = None
         """Since when containerd answers (`time.monotonic`); None while it is away."""
 
@@ -69,12 +74,10 @@ class ImageNames:
         first = True
         while True:
             try:
-                async with connect(self._socket) as containerd, aclosing(self._listings(containerd)) as listings:
-                    async for known in listings:
+                async with connect(self._socket) as containerd, aclosing(self._follow(containerd)) as batches:
+                    async for batch in batches:
                         self._absence.over()
                         self.answering_since = self.answering_since or time.monotonic()
-                        batch = changes(self._known, known)
-                        self._known = known
                         if batch or first:
                             first = False
                             yield batch
@@ -85,32 +88,81 @@ class ImageNames:
                     yield []
                 await self._absence.wait(reason)
 
-    async def _listings(self, containerd: Containerd) -> AsyncGenerator[Meanings, None]:
-        """What every namespace has: now, after events, and at intervals. Raises `UnavailableError`."""
-        changed = asyncio.Event()
-        events = asyncio.create_task(self._note_events(containerd, changed))
+    async def _follow(self, containerd: Containerd) -> AsyncGenerator[list[StoreEvent], None]:
+        """What changed: now, after events, and at intervals. Raises `UnavailableError`."""
+        changed, names = asyncio.Event(), set[str]()
+        events = asyncio.create_task(self._note_events(containerd, names, changed))
         events.add_done_callback(lambda _: changed.set())
-        interval_s = SETTLE_S
+        intervals_s = chain([SETTLE_S], repeat(self._reconcile_interval_s))
+        list_at = 0.0
         try:
             while True:
                 changed.clear()
                 if events.done():
                     await events
-                yield meanings(
-                    [image for namespace in self._namespaces for image in await containerd.images(namespace)]
-                )
+                named = sorted(names)
+                names.clear()
+                if time.monotonic() >= list_at:
+                    yield await self._update(await self._list(containerd))
+                    list_at = time.monotonic() + next(intervals_s)
+                else:
+                    yield await self._update({name: await self._read(containerd, name) for name in named})
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), interval_s)
+                    await asyncio.wait_for(changed.wait(), list_at - time.monotonic())
                 await asyncio.sleep(GATHER_S)
-                interval_s = self._reconcile_interval_s
         finally:
             events.cancel()
             await asyncio.gather(events, return_exceptions=True)
 
-    async def _note_events(self, containerd: Containerd, changed: asyncio.Event) -> None:
+    async def _note_events(self, containerd: Containerd, names: set[str], changed: asyncio.Event) -> None:
         async with aclosing(containerd.events("images", self._namespaces)) as events:
-            async for _ in events:
-                changed.set()
+            async for each in events:
+                if _may_be_tag(name := each.event.value.name):
+                    names.add(name)
+                    changed.set()
+
+    async def _read(self, containerd: Containerd, name: str) -> list[Image]:
+        return [image for each in self._namespaces if (image := await containerd.image(each, name)) is not None]
+
+    async def _list(self, containerd: Containerd) -> dict[str, list[Image]]:
+        """The records by name; none for the names that are gone."""
+        records: dict[str, list[Image]] = {name: [] for name in self._versions}
+        for namespace in self._namespaces:
+            for number, image in enumerate(await containerd.images(namespace), 1):
+                if _may_be_tag(name := image.name):
+                    records.setdefault(name, []).append(image)
+                if number % STEP_RECORDS == 0:
+                    await asyncio.sleep(0)
+        return records
+
+    async def _update(self, records: Mapping[str, Sequence[Image]]) -> list[StoreEvent]:
+        """Take in what all namespaces have under some names."""
+        batch: list[StoreEvent] = []
+        for number, (name, images) in enumerate(records.items(), 1):
+            version = hash(tuple((each.target.digest, each.updated_at.seconds) for each in images))
+            if version != self._versions.get(name):
+                self._versions[name] = version
+                batch += self._set(name, images)
+            if not images:
+                del self._versions[name]
+            if number % STEP_RECORDS == 0:
+                await asyncio.sleep(0)
+        return batch
+
+    def _set(self, name: str, images: Sequence[Image]) -> list[StoreEvent]:
+        tag = _parse(name)
+        if tag is None:
+            return []
+        records = self._records.pop(tag, {})
+        records.pop(name, None)
+        if record := meanings(images).get(tag):
+            records[name] = record
+        before = {tag: self._known.pop(tag)} if tag in self._known else {}
+        after = {tag: max(records.values(), key=lambda each: each.at)} if records else {}
+        if records:
+            self._records[tag] = records
+        self._known |= after
+        return changes(before, after)
 
 
 def meanings(images: Iterable[Image]) -> Meanings:
@@ -135,6 +187,10 @@ def read_sources(labels: Mapping[str, str]) -> Iterator[Repository]:
         registry = label.removeprefix(SOURCE_LABEL)
         if registry != label:
             yield from read_names(f"{registry}/{name}" for name in value.split(","))
+
+
+def _may_be_tag(name: str) -> bool:
+    return "/" in name and "@" not in name
 
 
 def _parse(name: str) -> tuple[Repository, Tag] | None:

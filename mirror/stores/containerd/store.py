@@ -14,6 +14,7 @@ from mirror.content.source import Content, FileBody
 from mirror.content.threads import in_thread
 from mirror.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
+from mirror.stores.containerd import labels
 from mirror.stores.containerd.connection import Absence, connect
 from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.moved_root import RootWatch, ask_directory
@@ -23,12 +24,13 @@ from mirror.stores.containerd.unpinned import Unpinned
 from mirror.stores.manifests_in_memory import MANIFEST_BYTES_KEPT_MAX, Kept, ManifestsInMemory, manifest_content
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
     from typing import Never
 
     from mirror.content.source import Request
     from mirror.oci import Repository
-    from mirror.stores import Ingest, StoreEvent
+    from mirror.stores import Ingest, StoreEvent, TagSet
+    from mirror.stores.notes import Arrival
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +147,8 @@ class ContainerdStore:
         It labels what it pulls within milliseconds, and what was imported never. Raises `UnavailableError`.
         """
         async with connect(self._settings.socket) as containerd:
-            labels = [await containerd.content_labels(each, digest) for each in self._settings.namespaces]
-        return frozenset(repository for each in labels for repository in read_sources(each))
+            found = [await containerd.content_labels(each, digest) for each in self._settings.namespaces]
+        return frozenset(repository for each in found for repository in read_sources(each))
 
     async def referring(self, subject: Digest) -> Mapping[Digest, bytes]:
         """The manifests in containerd that refer to another one. Raises `UnavailableError`."""
@@ -154,6 +156,28 @@ class ContainerdStore:
 
     async def remember(self, request: Request, digest: Digest) -> None:
         """Nothing: tags are containerd's image records."""
+
+    async def read_notes(self) -> dict[Digest, list[str]]:
+        """The notes in the labels of manifests. Raises `UnavailableError`."""
+        if self.answering_since is None:
+            raise UnavailableError("containerd does not answer")
+        async with connect(self._settings.socket) as containerd:
+            return await labels.read_notes(containerd, self._settings.namespaces)
+
+    async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
+        """Replace the notes of some manifests; returns those that are in a namespace. Raises `UnavailableError`."""
+        async with connect(self._settings.socket) as containerd:
+            namespaces = self._settings.namespaces
+            return [each for each in notes if await labels.write_notes(containerd, namespaces, each, notes[each])]
+
+    async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
+        """How the image of each tag came into containerd. Raises `UnavailableError`."""
+        async with connect(self._settings.socket) as containerd:
+            return [await labels.read_arrival(containerd, self._settings.namespaces, each) for each in tags]
+
+    def blob_file(self, digest: Digest) -> Path:
+        """Where containerd keeps an object."""
+        return self._content.file(digest)
 
     @property
     def _content(self) -> ContentDirectory:

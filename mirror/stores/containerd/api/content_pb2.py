@@ -25,9 +25,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/content.proto\x12\x1e\x63ontainerd.services.content.v1\"\x95\x01\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12@\n\x06labels\x18\x05 \x03(\x0b\x32\x30.containerd.services.content.v1.Info.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1d\n\x0bInfoRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"B\n\x0cInfoResponse\x12\x32\n\x04info\x18\x01 \x01(\x0b\x32$.containerd.services.content.v1.Info\"\x9e\x02\n\x13WriteContentRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.containerd.services.content.v1.WriteAction\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x12O\n\x06labels\x18\x07 \x03(\x0b\x32?.containerd.services.content.v1.WriteContentRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"6\n\x14WriteContentResponse\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x06 \x01(\t*.\n\x0bWriteAction\x12\x08\n\x04STAT\x10\x00\x12\t\n\x05WRITE\x10\x01\x12\n\n\x06\x43OMMIT\x10\x02\x32\xe4\x01\n\x07\x43ontent\x12\x61\n\x04Info\x12+.containerd.services.content.v1.InfoRequest\x1a,.containerd.services.content.v1.InfoResponse\x12v\n\x05Write\x12\x33.containerd.services.content.v1.WriteContentRequest\x1a\x34.containerd.services.content.v1.WriteContentResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/content.proto\x12\x1e\x63ontainerd.services.content.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc5\x01\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12@\n\x06labels\x18\x05 \x03(\x0b\x32\x30.containerd.services.content.v1.Info.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1d\n\x0bInfoRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"B\n\x0cInfoResponse\x12\x32\n\x04info\x18\x01 \x01(\x0b\x32$.containerd.services.content.v1.Info\"\xad\x01\n\rUpdateRequest\x12\x32\n\x04info\x18\x01 \x01(\x0b\x32$.containerd.services.content.v1.Info\x12L\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x37.containerd.services.content.v1.UpdateRequest.FieldMask\x1a\x1a\n\tFieldMask\x12\r\n\x05paths\x18\x01 \x03(\t\"%\n\x12ListContentRequest\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"I\n\x13ListContentResponse\x12\x32\n\x04info\x18\x01 \x03(\x0b\x32$.containerd.services.content.v1.Info\"\x9e\x02\n\x13WriteContentRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.containerd.services.content.v1.WriteAction\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x12O\n\x06labels\x18\x07 \x03(\x0b\x32?.containerd.services.content.v1.WriteContentRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"6\n\x14WriteContentResponse\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x06 \x01(\t*.\n\x0bWriteAction\x12\x08\n\x04STAT\x10\x00\x12\t\n\x05WRITE\x10\x01\x12\n\n\x06\x43OMMIT\x10\x02\x32\xbe\x03\n\x07\x43ontent\x12\x61\n\x04Info\x12+.containerd.services.content.v1.InfoRequest\x1a,.containerd.services.content.v1.InfoResponse\x12\x65\n\x06Update\x12-.containerd.services.content.v1.UpdateRequest\x1a,.containerd.services.content.v1.InfoResponse\x12q\n\x04List\x12\x32.containerd.services.content.v1.ListContentRequest\x1a\x33.containerd.services.content.v1.ListContentResponse0\x01\x12v\n\x05Write\x12\x33.containerd.services.content.v1.WriteContentRequest\x1a\x34.containerd.services.content.v1.WriteContentResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,22 +39,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INFO_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_WRITECONTENTREQUEST_LABELSENTRY']._loaded_options = None
   _globals['_WRITECONTENTREQUEST_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_WRITEACTION']._serialized_start=674
-  _globals['_WRITEACTION']._serialized_end=720
-  _globals['_INFO']._serialized_start=79
-  _globals['_INFO']._serialized_end=228
-  _globals['_INFO_LABELSENTRY']._serialized_start=183
-  _globals['_INFO_LABELSENTRY']._serialized_end=228
-  _globals['_INFOREQUEST']._serialized_start=230
-  _globals['_INFOREQUEST']._serialized_end=259
-  _globals['_INFORESPONSE']._serialized_start=261
-  _globals['_INFORESPONSE']._serialized_end=327
-  _globals['_WRITECONTENTREQUEST']._serialized_start=330
-  _globals['_WRITECONTENTREQUEST']._serialized_end=616
-  _globals['_WRITECONTENTREQUEST_LABELSENTRY']._serialized_start=183
-  _globals['_WRITECONTENTREQUEST_LABELSENTRY']._serialized_end=228
-  _globals['_WRITECONTENTRESPONSE']._serialized_start=618
-  _globals['_WRITECONTENTRESPONSE']._serialized_end=672
-  _globals['_CONTENT']._serialized_start=723
-  _globals['_CONTENT']._serialized_end=951
+  _globals['_WRITEACTION']._serialized_start=1045
+  _globals['_WRITEACTION']._serialized_end=1091
+  _globals['_INFO']._serialized_start=112
+  _globals['_INFO']._serialized_end=309
+  _globals['_INFO_LABELSENTRY']._serialized_start=264
+  _globals['_INFO_LABELSENTRY']._serialized_end=309
+  _globals['_INFOREQUEST']._serialized_start=311
+  _globals['_INFOREQUEST']._serialized_end=340
+  _globals['_INFORESPONSE']._serialized_start=342
+  _globals['_INFORESPONSE']._serialized_end=408
+  _globals['_UPDATEREQUEST']._serialized_start=411
+  _globals['_UPDATEREQUEST']._serialized_end=584
+  _globals['_UPDATEREQUEST_FIELDMASK']._serialized_start=558
+  _globals['_UPDATEREQUEST_FIELDMASK']._serialized_end=584
+  _globals['_LISTCONTENTREQUEST']._serialized_start=586
+  _globals['_LISTCONTENTREQUEST']._serialized_end=623
+  _globals['_LISTCONTENTRESPONSE']._serialized_start=625
+  _globals['_LISTCONTENTRESPONSE']._serialized_end=698
+  _globals['_WRITECONTENTREQUEST']._serialized_start=701
+  _globals['_WRITECONTENTREQUEST']._serialized_end=987
+  _globals['_WRITECONTENTREQUEST_LABELSENTRY']._serialized_start=264
+  _globals['_WRITECONTENTREQUEST_LABELSENTRY']._serialized_end=309
+  _globals['_WRITECONTENTRESPONSE']._serialized_start=989
+  _globals['_WRITECONTENTRESPONSE']._serialized_end=1043
+  _globals['_CONTENT']._serialized_start=1094
+  _globals['_CONTENT']._serialized_end=1540
 # @@protoc_insertion_point(module_scope)

@@ -27,7 +27,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mirror/stores/containerd/api/events.proto\x12\x1d\x63ontainerd.services.events.v1\"#\n\x10SubscribeRequest\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\",\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x05topic\x18\x03 \x01(\t2q\n\x06\x45vents\x12g\n\tSubscribe\x12/.containerd.services.events.v1.SubscribeRequest\x1a\'.containerd.services.events.v1.Envelope0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mirror/stores/containerd/api/events.proto\x12\x1d\x63ontainerd.services.events.v1\"#\n\x10SubscribeRequest\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"a\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x33\n\x05\x65vent\x18\x04 \x01(\x0b\x32$.containerd.services.events.v1.Event\"]\n\x05\x45vent\x12;\n\x05value\x18\x02 \x01(\x0b\x32,.containerd.services.events.v1.Event.Subject\x1a\x17\n\x07Subject\x12\x0c\n\x04name\x18\x01 \x01(\t2q\n\x06\x45vents\x12g\n\tSubscribe\x12/.containerd.services.events.v1.SubscribeRequest\x1a\'.containerd.services.events.v1.Envelope0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,7 +37,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SUBSCRIBEREQUEST']._serialized_start=76
   _globals['_SUBSCRIBEREQUEST']._serialized_end=111
   _globals['_ENVELOPE']._serialized_start=113
-  _globals['_ENVELOPE']._serialized_end=157
-  _globals['_EVENTS']._serialized_start=159
-  _globals['_EVENTS']._serialized_end=272
+  _globals['_ENVELOPE']._serialized_end=210
+  _globals['_EVENT']._serialized_start=212
+  _globals['_EVENT']._serialized_end=305
+  _globals['_EVENT_SUBJECT']._serialized_start=282
+  _globals['_EVENT_SUBJECT']._serialized_end=305
+  _globals['_EVENTS']._serialized_start=307
+  _globals['_EVENTS']._serialized_end=420
 # @@protoc_insertion_point(module_scope)

@@ -30,7 +30,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from mirror.stores.containerd.api import types_pb2 as mirror_dot_stores_dot_containerd_dot_api_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mirror/stores/containerd/api/images.proto\x12\x1d\x63ontainerd.services.images.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(mirror/stores/containerd/api/types.proto\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.containerd.types.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"$\n\x11ListImagesRequest\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"J\n\x12ListImagesResponse\x12\x34\n\x06images\x18\x01 \x03(\x0b\x32$.containerd.services.images.v1.Image\"\"\n\x12\x44\x65leteImageRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xca\x01\n\x06Images\x12k\n\x04List\x12\x30.containerd.services.images.v1.ListImagesRequest\x1a\x31.containerd.services.images.v1.ListImagesResponse\x12S\n\x06\x44\x65lete\x12\x31.containerd.services.images.v1.DeleteImageRequest\x1a\x16.google.protobuf.Emptyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mirror/stores/containerd/api/images.proto\x12\x1d\x63ontainerd.services.images.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(mirror/stores/containerd/api/types.proto\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.containerd.types.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x1f\n\x0fGetImageRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"G\n\x10GetImageResponse\x12\x33\n\x05image\x18\x01 \x01(\x0b\x32$.containerd.services.images.v1.Image\"$\n\x11ListImagesRequest\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"J\n\x12ListImagesResponse\x12\x34\n\x06images\x18\x01 \x03(\x0b\x32$.containerd.services.images.v1.Image\"\"\n\x12\x44\x65leteImageRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xb2\x02\n\x06Images\x12\x66\n\x03Get\x12..containerd.services.images.v1.GetImageRequest\x1a/.containerd.services.images.v1.GetImageResponse\x12k\n\x04List\x12\x30.containerd.services.images.v1.ListImagesRequest\x1a\x31.containerd.services.images.v1.ListImagesResponse\x12S\n\x06\x44\x65lete\x12\x31.containerd.services.images.v1.DeleteImageRequest\x1a\x16.google.protobuf.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,12 +39,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_IMAGE']._serialized_start=181
   _globals['_IMAGE']._serialized_end=344
-  _globals['_LISTIMAGESREQUEST']._serialized_start=346
-  _globals['_LISTIMAGESREQUEST']._serialized_end=382
-  _globals['_LISTIMAGESRESPONSE']._serialized_start=384
-  _globals['_LISTIMAGESRESPONSE']._serialized_end=458
-  _globals['_DELETEIMAGEREQUEST']._serialized_start=460
-  _globals['_DELETEIMAGEREQUEST']._serialized_end=494
-  _globals['_IMAGES']._serialized_start=497
-  _globals['_IMAGES']._serialized_end=699
+  _globals['_GETIMAGEREQUEST']._serialized_start=346
+  _globals['_GETIMAGEREQUEST']._serialized_end=377
+  _globals['_GETIMAGERESPONSE']._serialized_start=379
+  _globals['_GETIMAGERESPONSE']._serialized_end=450
+  _globals['_LISTIMAGESREQUEST']._serialized_start=452
+  _globals['_LISTIMAGESREQUEST']._serialized_end=488
+  _globals['_LISTIMAGESRESPONSE']._serialized_start=490
+  _globals['_LISTIMAGESRESPONSE']._serialized_end=564
+  _globals['_DELETEIMAGEREQUEST']._serialized_start=566
+  _globals['_DELETEIMAGEREQUEST']._serialized_end=600
+  _globals['_IMAGES']._serialized_start=603
+  _globals['_IMAGES']._serialized_end=909
 # @@protoc_insertion_point(module_scope)

@@ -1,0 +1,64 @@
+"""Notes (`mirror.stores.notes`) as labels of a manifest in containerd, one label for each line.
+
+They are on the content and not on the image record: an import replaces the record, and a copy by digest has none with
+the tag. containerd deletes them with the manifest.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from mirror.oci import Digest, InvalidReferenceError
+from mirror.stores.containerd.names import SOURCE_LABEL
+from mirror.stores.notes import Arrival
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mirror.stores import TagSet
+    from mirror.stores.containerd.client import Containerd
+
+NOTE_LABEL: Final = "io.skvaller.tags."
+"""Followed by the number of the line, from 0."""
+
+
+async def read_notes(containerd: Containerd, namespaces: Sequence[str]) -> dict[Digest, list[str]]:
+    """The notes of all manifests."""
+    notes: dict[Digest, list[str]] = {}
+    for namespace in namespaces:
+        for info in await containerd.labelled_content(namespace, f"{NOTE_LABEL}0"):
+            lines: list[str] = []
+            while line := info.labels.get(f"{NOTE_LABEL}{len(lines)}"):
+                lines.append(line)
+            with suppress(InvalidReferenceError):
+                notes.setdefault(Digest.parse(info.digest), lines)
+    return notes
+
+
+async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest: Digest, lines: Sequence[str]) -> bool:
+    """Replace the notes of a manifest in every namespace; whether any of them has it."""
+    found = False
+    for namespace in namespaces:
+        if info := await containerd.content_info(namespace, digest):
+            found = True
+            labels = {name: "" for name in info.labels if name.startswith(NOTE_LABEL)}
+            labels |= {f"{NOTE_LABEL}{number}": line for number, line in enumerate(lines)}
+            if changed := {name: line for name, line in labels.items() if info.labels.get(name) != line}:
+                await containerd.set_content_labels(namespace, digest, changed)
+    return found
+
+
+async def read_arrival(containerd: Containerd, namespaces: Sequence[str], tag: TagSet) -> Arrival:
+    """When a tag's manifest first came, and whether containerd labelled it as pulled from the tag's repository."""
+    host = re.sub(r":\d+$", "", tag.repository.registry).strip("[]")  # the label has neither port nor brackets
+    arrivals = [
+        Arrival(
+            info.created_at.ToMilliseconds(),
+            pulled=tag.repository.name in info.labels.get(SOURCE_LABEL + host, "").split(","),
+        )
+        for namespace in namespaces
+        if (info := await containerd.content_info(namespace, tag.digest))
+    ]
+    return min(arrivals, default=Arrival(tag.at * 1000, pulled=False))

@@ -1,0 +1,85 @@
+"""What a store has of an image: for which platforms, and whether other nodes could pull all of it from here.
+
+A manifest proves neither. An archive may list platforms that it does not contain. containerd fetches no layer whose
+files it has unpacked already, and with `discard_unpacked_layers` it deletes the others.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import orjson
+
+from mirror.content.manifest import Described, descriptors
+from mirror.content.platforms import best_first, platform_of
+from mirror.oci import MANIFEST_BYTES_MAX, Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from pathlib import Path
+
+    from mirror.oci import Digest
+
+ENTRIES_MAX: Final = 64
+"""How many entries of an index are read."""
+PLATFORMS_MAX: Final = 12
+_PLATFORM: Final = re.compile(r"[a-z0-9_./-]{1,20}")
+
+
+class Inventory(NamedTuple):
+    """An image in a store. When one of its `parts` comes or goes, the inventory has to be taken again."""
+
+    platforms: tuple[str, ...]
+    complete: bool
+    parts: frozenset[Digest]
+
+
+def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
+    """Read an image's manifests. Blocks.
+
+    An index is complete if its image for this machine is. Without one, any complete image is enough.
+    """
+
+    def listed(manifest: Digest) -> list[Described] | None:
+        with suppress(OSError, ValueError):
+            return descriptors(read(manifest))
+        return None
+
+    def read(digest: Digest) -> bytes:
+        with file_of(digest).open("rb") as file:
+            return file.read(MANIFEST_BYTES_MAX)
+
+    def has_all(objects: list[Described]) -> bool:
+        return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
+
+    objects = listed(root) or []
+    entries = [each for each in objects if each.kind is Kind.MANIFEST][:ENTRIES_MAX]
+    if not entries:
+        platform = ""
+        with suppress(OSError, ValueError):
+            if objects and objects[0].role == "config":
+                platform = platform_of(orjson.loads(read(objects[0].digest)))
+        return Inventory(_names([platform]), has_all(objects), frozenset(each.digest for each in objects))
+
+    entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
+    images = {each.digest: found for each in entries if (found := listed(each.digest)) is not None}
+    present = [each for each in entries if each.digest in images]
+    complete = [each for each in present if has_all(images[each.digest])]
+    return Inventory(
+        _names(map(_platform, complete or present or entries)),
+        any(each in complete for each in best_first(present)[:1] or present),
+        frozenset(each.digest for some in (entries, *images.values()) for each in some),
+    )
+
+
+def _platform(entry: Described) -> str:
+    return platform_of(entry.descriptor.get("platform"))
+
+
+def _names(platforms: Iterable[str]) -> tuple[str, ...]:
+    """Names that are fit to publish; none if the image runs anywhere, or on too many platforms to list."""
+    names = {name if not name or _PLATFORM.fullmatch(name) else "unknown/unknown" for name in platforms}
+    return () if "" in names or len(names) > PLATFORMS_MAX else tuple(sorted(names))

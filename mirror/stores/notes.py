@@ -1,0 +1,43 @@
+"""Notes: lines of text that a store keeps with an image's root manifest, and deletes with it.
+
+The agent has no database. What it knows about an image's tags survives a restart in these notes
+(`mirror.cluster.tag_notes`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from pathlib import Path
+
+    from mirror.oci import Digest
+    from mirror.stores import TagSet
+
+
+class Arrival(NamedTuple):
+    """When an image came into a store (Unix time), and whether it was pulled from the repository in its name."""
+
+    at_ms: int
+    pulled: bool
+
+
+class Notebook(Protocol):
+    """A store, as far as it keeps notes. The coroutines raise `UnavailableError`."""
+
+    async def read_notes(self) -> dict[Digest, list[str]]:
+        """The notes of all images."""
+        ...
+
+    async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
+        """Replace the notes of some images; returns the images that were there."""
+        ...
+
+    async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
+        """How the image of each tag arrived."""
+        ...
+
+    def blob_file(self, digest: Digest) -> Path:
+        """Where an object is, if the store has it. Only while the store is watched."""
+        ...
