@@ -130,10 +130,12 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from mirror.access.policy import Policy
+    from mirror.content.listings import Lists
     from mirror.content.source import Source
     from mirror.doctor.own_problems import OwnProblems
     from mirror.oci import Reference, Repository
     from mirror.prefetch.pullers import Puller
+    from mirror.push.service import PushService
     from mirror.settings.settings import Settings
     from mirror.stores import Store
 
@@ -154,7 +156,7 @@ HEARING_S_MAX: Final = 1.0
 LOOK_S: Final = 0.02
 
 
-async def run_agent(
+async def run_agent(  # noqa: PLR0915 (the order of the start and of the shutdown, in one place)
     settings: Settings, load: Callable[[], Settings], file: Path | None, *, little_cpu: bool = False
 ) -> int:
     """Run an agent until SIGTERM or SIGINT; returns the process's exit code.
@@ -183,6 +185,7 @@ async def run_agent(
     quarantine = Quarantine(time.monotonic, lambda: store.answering_since, metrics.quarantine())
     policy_in_force(live, cluster)  # what is protected here is told with everything else when the node joins
     later: list[Callable[[], Coroutine[Any, Any, None]]] = []
+    before_leaving: list[Callable[[], Coroutine[Any, Any, None]]] = []
     async with AsyncExitStack() as stack:
         faces = await create_servers(
             stack,
@@ -198,6 +201,7 @@ async def run_agent(
             joining=joining,
             refusals=refusals,
             later=later,
+            before_leaving=before_leaving,
         )
         telling = HttpServer(create_metrics_page(metrics), settings.address, settings.metrics_port, 1)
         servers = [*faces, telling]
@@ -246,6 +250,7 @@ async def run_agent(
             await stopping.wait()
             log.info("stopping: leaving the cluster, then at most %.0f s for running transfers", settings.grace_s)
             seeking.cancel()
+            await asyncio.gather(*(each() for each in before_leaving))
             await membership.aclose()
             await end_all(faces, serving)
             # The last to go: until then it counts what is still sent.
@@ -325,6 +330,8 @@ class Sources:
     contacts: Contacts
     piece_pace: PiecePace
     rollouts: Rollouts = field(default_factory=Rollouts)
+    push: PushService | None = None
+    pull: Source | None = None
 
 
 async def create_servers(
@@ -343,11 +350,13 @@ async def create_servers(
     refusals: Refusals | None = None,
     suspicion: Quarantine | None = None,
     later: list[Callable[[], Coroutine[Any, Any, None]]] | None = None,
+    before_leaving: list[Callable[[], Coroutine[Any, Any, None]]] | None = None,
 ) -> list[HttpServer]:
     """The ports for this node's clients, which answer from everywhere, and the one for peers, from this node alone.
 
     And the live page for other machines, if it has a token. What is to be done while the ports answer, until it is
-    cancelled, is put into `later`. `suspicion` is the former name of `quarantine`.
+    cancelled, is put into `later`, and what is to be done before the node leaves the cluster into `before_leaving`.
+    `suspicion` is the former name of `quarantine`.
     """
     quarantine = quarantine or suspicion
     assert quarantine is not None, "a quarantine is required"
@@ -357,6 +366,9 @@ async def create_servers(
     automatic = create_automatic(agent, sources)
     if later is not None:
         later += create_prefetching(agent, sources, automatic)
+    if sources.push and later is not None and before_leaving is not None:
+        later.append(sources.push.run)
+        before_leaving.append(sources.push.hand_over)
     prefetching = Prefetching(node, sources.wishes, sources.rollouts, lambda: automatic.joined)
     shown = what_is_shown(agent, sources, prefetching)
     servers = [*create_client_ports(agent, sources, shown, prefetching), create_peer_port(agent, sources)]
@@ -384,7 +396,9 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
             members=lambda: [member.name for member in agent.node.members()],
         )
     )
-    upstream = await stack.enter_async_context(Upstream(agent.live.registries, metrics.fetched))
+    push = await create_push(stack, agent, mac, ranking, tls) if settings.push else None
+    registries = push.upstream if push else Upstream
+    upstream = await stack.enter_async_context(registries(agent.live.registries, metrics.fetched))
     content_upstream = LastResort(upstream, peers, index.suspects)
     audits = Audits(agent.quarantine, index.suspects, peers.open_at)
     stack.push_async_callback(audits.aclose)
@@ -476,7 +490,32 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         PodPulls(time.monotonic, is_here=partial(is_here, agent)),
         contacts,
         piece_pace,
+        push=push,
+        pull=pull,
     )
+
+
+async def create_push(
+    stack: AsyncExitStack, agent: Agent, mac: PeerMac | None, ranking: PeerRanking, tls: PeerTls | None
+) -> PushService:
+    """Images that are pushed to the cluster. Their code is loaded only here."""
+    from mirror.push.service import PushService  # noqa: PLC0415
+    from mirror.push.source import HolderIndex  # noqa: PLC0415
+
+    assert agent.secret is not None, "the settings refuse push without a secret"
+    index, fetched = HolderIndex(agent.node, agent.cluster), agent.metrics.fetched_from_peer
+    peers = await stack.enter_async_context(Peers(index, mac, ranking, agent.settings.name, fetched=fetched, tls=tls))
+    push = PushService(
+        agent.settings,
+        agent.node,
+        agent.cluster.cluster_tags,
+        agent.secret,
+        peers=peers,
+        metrics=agent.metrics,
+        protects=lambda: agent.policy().protects,
+    )
+    await push.load()
+    return push
 
 
 def meaning(agent: Agent, repository: Repository, reference: Reference) -> Digest | None:
@@ -610,6 +649,8 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         "prefetch": prefetching.answer,
         "same-registries": answer_same_registries(cluster.cluster_tags, sources.upstream),
     }
+    if sources.push:
+        answers["pushed"] = sources.push.answer
     return [
         Mount(PREFIX, create_local_api(answers | views.answers(), EventStream(views, agent.stopping))),
         Mount(PAGE_PREFIX, create_page()),
@@ -637,14 +678,15 @@ def create_client_ports(
     """The port that stands for all registries, and one for each registry that has its own."""
     settings, face = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", face))
-    create = partial(
-        create_registry,
-        Lookups(WithinLimits(AllOrNothing(sources.admission, sources.upstream), agent.descriptors), sources.pods),
-        observer,
-        [Middleware(LoopbackMiddleware, observer=face)],
-        lists=sources.admission,
-    )
-    for_all = create()
+    source: Source = AllOrNothing(sources.admission, sources.upstream)
+    lists: Lists = sources.admission
+    loopback, pushes = [Middleware(LoopbackMiddleware, observer=face)], []
+    if sources.push and sources.pull:
+        source = lists = sources.push.for_clients(sources.pull, source, lists)
+        pushes = [Middleware(sources.push.api.in_front_of)]
+    served = Lookups(WithinLimits(source, agent.descriptors), sources.pods)
+    create = partial(create_registry, served, observer, lists=lists)
+    for_all = create([*loopback, *pushes])
     switches = control_routes(
         agent.live,
         agent.cluster.cluster_tags,
@@ -655,7 +697,7 @@ def create_client_ports(
     switches += prefetch_routes(prefetching, partial(may_prefetch, agent))
     for_all.routes.extend([*probe_routes(agent.stopping), *switches, *shown, Route("/", lead_to_page)])
     apps = {settings.client_port: for_all} | {
-        each.port: create(itself=each.registry, greet=partial(sources.upstream.greet, each.registry))
+        each.port: create(loopback, itself=each.registry, greet=partial(sources.upstream.greet, each.registry))
         for each in settings.registry_ports
     }
     return [
@@ -685,7 +727,9 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     """The port for other nodes: what this one has, and what is in flight here."""
     settings, face = agent.settings, agent.metrics.face("peer")
     holdings = sources.holdings
-    switched = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
+    switched: Source = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
+    pushed = sources.push.for_peers(switched) if sources.push else None
+    switched = pushed or switched
     given: Source = Paced(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
     around = Surroundings(
@@ -708,6 +752,7 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     app.routes.extend([sample_route(), Mount("/-", questions)])
     slots = UploadSlots(app, face, settings.upload_slots, around)
     answers: ASGIApp = create_piece_giver(agent, sources, given, slots) if settings.pieces else slots
+    answers = pushed.past_slots(answers, app) if pushed else answers
     mac, me = sources.mac, agent.cluster.me
     return HttpServer(
         PeerMacMiddleware(answers, face, mac, me) if mac else answers,

@@ -12,9 +12,9 @@ GENERATED = ROOT / "mirror" / "stores" / "containerd" / "api"
 
 MIRROR = """
     retired
-    __main__ cli commands app doctor demo live_settings page local_api prefetch installation runtimes seeds settings
-    access pull herd registry peers transfers cluster observability stores server upstream http1 content swarm oci
-    errors error_words ticks tls version released
+    __main__ cli commands app doctor demo live_settings page local_api prefetch push installation runtimes seeds
+    settings access pull herd registry peers transfers cluster observability stores server upstream http1 content swarm
+    oci errors error_words ticks tls version released
 """
 GOSSIP = "retired planning simulation simulated_network node network protocol wire state"
 ORDER = {"mirror": MIRROR.split(), "gossip": GOSSIP.split()}
@@ -45,6 +45,9 @@ PURE = (
     "mirror/prefetch/copies.py",
     "mirror/prefetch/joining.py",
     "mirror/prefetch/wish.py",
+    "mirror/push/catalog.py",
+    "mirror/push/manifests.py",
+    "mirror/push/placement.py",
     "mirror/seeds/election.py",
     "mirror/settings/toml_lines.py",
     "mirror/swarm",

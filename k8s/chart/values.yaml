@@ -201,6 +201,16 @@ prefetch:
   # the pods.
   copies: 0
 
+# Put images into the cluster without a registry, as skvaller.internal/NAME:TAG. See docs/push.md.
+push:
+  enabled: false
+  # Disk space for pushed images on each node, below stateDir. The kubelet cannot free it.
+  bytesMax: 10G
+  # Remove an image this many days after its push. 0 keeps it.
+  expiryDays: 0
+  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"].
+  registries: []
+
 # SELinux options of the containers. Where SELinux is enforced, only {type: spc_t} may use containerd's socket.
 seLinuxOptions: {}
 

@@ -40,6 +40,8 @@ SWITCH_GROUP: Final = b"K"
 SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
 USE_GROUP: Final = b"U"
+PUSH_GROUP: Final = b"H"
+"""What nodes report about pushed images; see `mirror.push.catalog`."""
 
 _ALGORITHMS: Final = {"sha256": b"\x01", "sha512": b"\x02"}
 _LENGTHS: Final = {1: ("sha256", 32), 2: ("sha512", 64)}
@@ -283,6 +285,6 @@ def group_of(key: bytes) -> bytes | None:
         return element.group
     if noted := parse_fact(key):
         return noted[0]
-    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP}:
+    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, PUSH_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchElement.parse(key) else None

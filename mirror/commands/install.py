@@ -207,7 +207,7 @@ def _other_places(settings: Settings) -> list[Path]:
     from mirror.installation.place import TEMPORARY
 
     state = [settings.epoch_file.parent] if settings.epoch_file else []
-    named = {settings.layout_dir, settings.spool_dir, *state}
+    named = {settings.layout_dir, settings.spool_dir, settings.push_dir, *state}
     return sorted(each for each in named if not any(map(each.is_relative_to, (STATE_DIRECTORY, *TEMPORARY))))
 
 

@@ -127,6 +127,16 @@ class Metrics:
         for image in ("here", "pulled"):
             self.containers.labels(image)
 
+        self.pushes = self._counter(
+            "pushes", "Pushes and removals of images, and refused requests, by result.", "result"
+        )
+        self.pushed_images = self._gauge("pushed_images", "Pushed images in the cluster.")
+        self.pushed_images_under_replicated = self._gauge(
+            "pushed_images_under_replicated", "Pushed images in the cluster that have too few copies."
+        )
+        self.pushed_bytes = self._gauge("pushed_bytes", "Bytes of pushed images on this node.")
+        self.pushed_bytes_max = self._gauge("pushed_bytes_max", "The limit of those bytes; 0 while push is off.")
+
     def _counter(self, name: str, help_text: str, *labels: str) -> Counter:
         return Counter(f"skvaller_{name}", help_text, labels, registry=self.registry)
 

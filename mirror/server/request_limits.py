@@ -31,6 +31,8 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 1024 * 1024
 """Nobody needs to send a body. A client that pushes something small can still read why that was refused."""
+LARGE_BODY: Final = "skvaller.large_body"
+"""An app sets this key in the scope of an authorized upload. It then limits the body's size and time itself."""
 PIPELINED_MAX: Final = 16
 """Requests of one connection that wait for the answer to the one before."""
 REQUEST_S_MAX: Final = 10.0
@@ -145,7 +147,7 @@ class LimitedProtocol(HttpToolsProtocol):
         """Measure what comes of a body; nobody reads it."""
         self._unparsed = 0
         self._body_bytes += len(body)
-        if self._body_bytes > BODY_BYTES_MAX:
+        if self._body_bytes > BODY_BYTES_MAX and not self._is_uploading:
             self._refuse(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "body")
         super().on_body(body)
 
@@ -211,7 +213,14 @@ class LimitedProtocol(HttpToolsProtocol):
     def _look_later(self) -> None:
         self._looking = self.loop.call_later(STALL_S / 4, self._look)
 
+    @property
+    def _is_uploading(self) -> bool:
+        return self.is_answering and LARGE_BODY in self.cycle.scope
+
     def _late(self) -> None:
+        if self._is_uploading:
+            self._set_deadline()
+            return
         self._count("slow")
         self.transport.close()
 

@@ -128,6 +128,17 @@ def read_size(text: str) -> int:
     return int(whole + fraction) * _UNITS[match[2]] // int("1" + "0" * len(fraction))
 
 
+def read_days(text: str) -> float:
+    """A time in days."""
+    try:
+        value = float(text)
+    except ValueError:
+        value = -1.0
+    if not 0 <= value <= 99_999:
+        raise ValueError("days, 0 to 99999, such as 7 or 0.5")
+    return value
+
+
 def read_flag(text: str) -> bool:
     """Yes or no."""
     value = _FLAGS.get(text.lower())

@@ -27,6 +27,7 @@ _KINDS: Final[Mapping[Callable[[str], Any], Mapping[str, Any]]] = {
     options.read_percent: {"type": "integer", "minimum": 0, "maximum": 100},
     options.read_copies: {"type": "integer", "minimum": 0, "maximum": 100},
     options.read_seconds: {"type": "number", "minimum": 0, "maximum": 3600},
+    options.read_days: {"type": "number", "minimum": 0, "maximum": 99_999},
     options.read_size: {"anyOf": [{"type": "integer", "minimum": 0}, {"type": "string", "pattern": options.SIZE}]},
     options.read_flag: {"type": "boolean"},
     options.read_path: {"type": "string", "pattern": "^/"},

@@ -25,6 +25,7 @@ from mirror.settings.options import (
     read_address,
     read_copies,
     read_count,
+    read_days,
     read_flag,
     read_images,
     read_loopback,
@@ -84,6 +85,12 @@ def _seeds(text: str) -> tuple[str, ...]:
         if name != seed and not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name):
             raise ValueError("lease:NAME with the name of a Lease in this pod's namespace")
     return tuple(seed if seed.startswith((LEASE_SEED, *PAGE_SEEDS)) else read_seed(seed) for seed in seeds)
+
+
+def _registry_patterns(text: str) -> tuple[str, ...]:
+    if not all(re.fullmatch(r"[a-z0-9.:*?\[\]-]+", each) for each in words(text.lower())):
+        raise ValueError("registries without a scheme or path, such as docker.io or *.example.com")
+    return words(text.lower())
 
 
 def _both_kinds(text: str) -> str:
@@ -294,6 +301,31 @@ class Settings:
         default=0,
     )
 
+    push: bool = option(
+        read_flag,
+        "Accept images for skvaller.internal (`skvaller load`, `docker push`) and keep copies of them. Set it on all "
+        "nodes. It needs a secret_file.",
+        default=False,
+    )
+    push_dir: Path = option(
+        read_path, "The directory for this node's copies of pushed images.", default=Path("/var/lib/skvaller/pushed")
+    )
+    push_bytes_max: int = option(
+        read_size,
+        "Size limit of push_dir. A full node refuses further images and deletes none. With 0, the node can pull pushed "
+        "images but holds no copies.",
+        default=10 * 10**9,
+    )
+    push_expiry_days: float = option(
+        read_days, "Images that are pushed to this node are removed after this many days. 0 keeps them.", default=0.0
+    )
+    push_registries: tuple[str, ...] = option(
+        _registry_patterns,
+        "More registries that the cluster answers for, like skvaller.internal: names or patterns, separated by commas. "
+        "They accept pushes and are never contacted. Set the same list on all nodes.",
+        default=(),
+    )
+
     spool_dir: Path = option(
         read_path,
         "The directory for layers in transit, which the agent keeps in unnamed files. It is created if necessary. Do "
@@ -337,6 +369,8 @@ class Settings:
             )
         if self.commands_need_secret and self.secret_file is None:
             raise SettingsError("commands_need_secret takes a secret_file")
+        if self.push and self.secret_file is None:
+            raise SettingsError("push needs a secret_file: the push token is derived from the cluster secret")
         tls = [self.peer_certificate, self.peer_key, self.peer_authority]
         if any(tls) and not all(tls):
             raise SettingsError("peer_certificate, peer_key and peer_authority go together: set all three, or none")

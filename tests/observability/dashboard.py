@@ -297,6 +297,30 @@ def prefetching() -> Iterator[TimeSeries]:
     )
 
 
+def pushed() -> Iterator[TimeSeries]:
+    """Images that were pushed to the cluster."""
+    yield lines(
+        "Pushed images",
+        "In the whole cluster, and those with too few copies.",
+        "short",
+        (f"max({select('skvaller_pushed_images')})", "images"),
+        (f"max({select('skvaller_pushed_images_under_replicated')})", "too few copies"),
+    )
+    yield lines(
+        "Disk space for pushed images",
+        "On the fullest node, and the limit (push_bytes_max).",
+        "bytes",
+        (f"max({select('skvaller_pushed_bytes')})", "used"),
+        (f"max({select('skvaller_pushed_bytes_max')})", "limit"),
+    )
+    yield lines(
+        "Pushes",
+        "Pushes, removals and refused requests.",
+        "short",
+        (total(f"increase({select('skvaller_pushes_total')}[$__rate_interval])", "result"), "{{result}}"),
+    )
+
+
 def dashboard() -> str:
     """The dashboard, as JSON."""
     instances = QueryVariable("instance").label("Node").datasource(SOURCE).multi(True).include_all(True)
@@ -314,6 +338,7 @@ def dashboard() -> str:
     # Links to a panel, and alerts made from one, go by its number.
     numbers = count(1)
     rows = {"Pulls": pulls, "Speed": speed, "Cluster": cluster, "Agents": nodes, "Prefetching": prefetching}
+    rows["Pushed images"] = pushed
     for title, panels in rows.items():
         board = board.with_row(Row(title).id(next(numbers)))
         for panel in panels():

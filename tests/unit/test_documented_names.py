@@ -83,6 +83,7 @@ def test_every_setting_variable_metric_and_port_exists(page: Path) -> None:
     assert {name.lower() for name in re.findall(r"\bSKVALLER_([A-Z_]+)", text)} <= {
         *SETTINGS,
         "config",
+        "push_token",
         MISSPELT.lower(),
     }
     assert set(re.findall(r"\b299\d\d\b", text)) <= PORTS | EXAMPLES

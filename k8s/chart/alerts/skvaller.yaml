@@ -192,3 +192,14 @@ groups:
           description: >-
             Further nodes are sent to other holders. Is that one node for long, it may be the only one that has a popular
             image; is it all of them, raise upload_slots if their network is not the limit.
+
+      - alert: SkvallerPushedImagesAtRisk
+        expr: max(skvaller_pushed_images_under_replicated) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} pushed images have too few copies."
+          description: >-
+            A pushed image is lost when all nodes that hold it are lost. `skvaller images` lists the images and why other
+            nodes cannot take a copy. Remove images, raise push_bytes_max, or push an image without copies again.

@@ -127,6 +127,18 @@
   value: {{ .copies | quote }}
 {{- end }}
 {{- end }}
+{{- if .Values.push.enabled }}
+- name: SKVALLER_PUSH
+  value: "true"
+- name: SKVALLER_PUSH_BYTES_MAX
+  value: {{ .Values.push.bytesMax | quote }}
+- name: SKVALLER_PUSH_EXPIRY_DAYS
+  value: {{ .Values.push.expiryDays | quote }}
+{{- with .Values.push.registries }}
+- name: SKVALLER_PUSH_REGISTRIES
+  value: {{ join "," . | quote }}
+{{- end }}
+{{- end }}
 - name: SKVALLER_GRACE_S
   value: {{ .Values.graceSeconds | quote }}
 - name: SKVALLER_LOG_LEVEL

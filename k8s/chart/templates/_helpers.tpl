@@ -175,6 +175,6 @@ volumeMounts:
 {{- define "skvaller.configure" -}}
 trap 'skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}; exit' TERM
 configure() {
-  skvaller configure{{ include "skvaller.certsFlag" . }}{{ if include "skvaller.asksVersion" . }} --containerd-socket /run/skvaller/containerd/{{ base .Values.containerd.socket }}{{ end }} --mirror http://127.0.0.1:{{ .Values.ports.client }} --mode {{ .Values.hosts.mode }} {{- if .Values.hosts.onlyNamed }} --only-named{{ end }} {{- range .Values.hosts.registries }} --registry {{ . }}{{ end }}
+  skvaller configure{{ include "skvaller.certsFlag" . }}{{ if include "skvaller.asksVersion" . }} --containerd-socket /run/skvaller/containerd/{{ base .Values.containerd.socket }}{{ end }} --mirror http://127.0.0.1:{{ .Values.ports.client }} --mode {{ .Values.hosts.mode }} {{- if .Values.hosts.onlyNamed }} --only-named{{ end }} {{- range .Values.hosts.registries }} --registry {{ . }}{{ end }} {{- if .Values.push.enabled }} --registry skvaller.internal=http://127.0.0.1:{{ .Values.ports.client }}{{ end }}
 }
 {{- end }}

@@ -1,0 +1,34 @@
+"""Images that are pushed to the cluster itself: `skvaller.internal`, a registry that only the agents answer for.
+
+An agent loads this package only with `push = true`.
+
+    api           the push half of the OCI distribution API, in front of the client port
+    token         the push token
+    names         what pushing and removing a name mean
+    source        pulls of pushed images: by tag, from this node's directory, and from the holders
+    replicator    confirms pushes, and copies or drops images as `placement` says
+    directory     this node's copies on disk
+    manifests     what a pushed manifest lists (pure)
+    placement     which nodes hold an image, and when a push is confirmed (pure)
+    catalog       the records that nodes gossip, and which one wins for a name (pure)
+    service       puts these together for `mirror.app`
+    archives, client    what `skvaller load`, `save` and `remove` use; an agent loads neither
+
+**The life of a push.**
+
+1. The client uploads the blobs that no node has. They are verified and kept in this node's `directory` for an hour.
+2. The client sends the manifest. This node fetches the other blobs from their holders, and gossips an *offer*.
+3. Every node computes the same `placement`. The two that it names copy the blobs and gossip that they are *ready*, or
+   that they *decline*, and then the next in rank takes over. A push that fails up to here has changed no tag.
+4. This node writes a *record* with a higher version than any that it knows for the name. The ready nodes write the
+   same record. When one of them has done so, the client gets its answer.
+5. From then on every node repeats `placement` when the records or the members change. That repairs lost copies, drops
+   replaced images and spare copies, and takes over from a node that shuts down.
+
+A removal takes the same steps with a record that has no digest. Nodes never call each other except to fetch blobs: they
+only gossip reports about themselves, so a lost message or a restart needs no special case.
+
+The copies are not in containerd's content store. A client names a layer's digest only after it has sent the layer, so
+the layer has to be a file of ours first, and writing it to containerd as well would take several times as long. A
+directory also works without containerd, and keeps pushed blobs apart from those of protected registries.
+"""

@@ -1,0 +1,344 @@
+"""The push half of the OCI distribution API, in front of the client port's app, which answers all pulls.
+
+Docker and podman send credentials only if `/v2/` asks for them, so it does. The token endpoint also answers clients
+without credentials, which keeps their pulls working. Our tokens are removed from every request that is passed on:
+the mirror would forward them to a registry.
+
+Source: OCI distribution-spec 1.1, "Push" and "Content Management"; Docker's "Token Authentication Specification".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+import time
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, Response
+
+from mirror.errors import CorruptError, NotFoundError, SourceError
+from mirror.oci import (
+    MANIFEST_BYTES_MAX,
+    Digest,
+    InvalidDigestError,
+    InvalidReferenceError,
+    Repository,
+    parse_reference,
+)
+from mirror.push.catalog import Name
+from mirror.push.directory import NoSpaceError
+from mirror.push.manifests import InvalidManifestError
+from mirror.push.names import REGISTRY, InUseError
+from mirror.push.token import ANONYMOUS, PREFIX, read_token
+from mirror.server.request_limits import LARGE_BODY
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from mirror.push.directory import Directory, Upload
+    from mirror.push.names import Names
+    from mirror.push.source import Registries
+    from mirror.push.token import PushTokens
+
+TOKEN_PATH: Final = "/-/token"  # noqa: S105 (a path)
+RESULTS: Final = ("pushed", "removed", "denied", "invalid", "full", "failed")
+UPLOADS_MAX: Final = 256
+"""Unfinished uploads on one node. Docker has five for each image that it pushes."""
+SILENCE_S_MAX: Final = 60.0
+"""How long a client may send nothing in the middle of a request."""
+ABANDONED_S: Final = 600.0
+"""How long an unfinished upload waits for its next request."""
+
+_PATH: Final = re.compile(r"/v2/(?P<name>.+)/(?P<kind>blobs/uploads|blobs|manifests)/(?P<last>[^/]*)")
+_CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
+
+log = logging.getLogger(__name__)
+
+
+class PushError(Exception):
+    """A refusal, with its status and its error code of the distribution specification."""
+
+    def __init__(self, status: int, code: str, message: str, headers: dict[str, str] | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.code = code
+        self.headers = headers
+
+
+_REFUSALS: Final[dict[type[Exception], tuple[int, str]]] = {
+    InvalidDigestError: (400, "DIGEST_INVALID"),
+    CorruptError: (400, "DIGEST_INVALID"),
+    InvalidReferenceError: (400, "NAME_INVALID"),
+    InvalidManifestError: (400, "MANIFEST_INVALID"),
+    NotFoundError: (400, "MANIFEST_BLOB_UNKNOWN"),
+    InUseError: (405, "UNSUPPORTED"),
+    NoSpaceError: (413, "DENIED"),  # not 507: clients repeat the upload after a 5xx, and hide the message
+    SourceError: (503, "UNAVAILABLE"),
+    ClientDisconnect: (400, "BLOB_UPLOAD_INVALID"),
+}
+"""The first match applies."""
+_REFUSED: Final[tuple[type[Exception], ...]] = (PushError, *_REFUSALS)
+
+
+@dataclass(slots=True)
+class _Session:
+    """An upload that spans several requests. `idle_since` is None while one of them runs."""
+
+    repository: Repository
+    upload: Upload
+    idle_since: float | None
+
+
+class PushApi:
+    """Answers pushes and removals for `registries`. `count` is called with each result, for metrics."""
+
+    def __init__(
+        self,
+        names: Names,
+        directory: Directory,
+        registries: Registries,
+        tokens: PushTokens,
+        count: Callable[[str], None],
+    ) -> None:
+        self._names = names
+        self._directory = directory
+        self._registries = registries
+        self._tokens = tokens
+        self._count = count
+        self._sessions: dict[str, _Session] = {}
+
+    def in_front_of(self, app: ASGIApp) -> ASGIApp:
+        """Middleware that answers pushes and leaves all other requests to `app`. It goes behind the loopback check."""
+
+        async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+            if _is_ours(scope):
+                response = await self._answer(Request(scope, receive))
+                await response(scope, receive, send)
+            else:
+                scope["headers"] = [each for each in scope["headers"] if not _is_our_credential(*each)]
+                await app(scope, receive, send)
+
+        return answer
+
+    async def end_abandoned(self, now: float) -> None:
+        """Delete the uploads whose client has not come back. `now` is `time.monotonic`."""
+        for key, session in list(self._sessions.items()):
+            if session.idle_since is not None and now - session.idle_since >= ABANDONED_S:
+                self._sessions.pop(key, None)
+                await session.upload.abort()
+
+    async def _answer(self, http: Request) -> Response:
+        try:
+            response = await self._route(http)
+        except _REFUSED as error:
+            refusal = _refusal(error)
+            if refusal.status != 404 and (refusal.status != 401 or _token(http) not in {"", ANONYMOUS}):
+                self._count({401: "denied", 403: "denied", 413: "full", 503: "failed"}.get(refusal.status, "invalid"))
+                log.warning("refused %s %s from %s: %s", http.method, http.scope["path"], _origin(http), refusal)
+            body = {"errors": [{"code": refusal.code, "message": str(refusal).encode(errors="replace").decode()}]}
+            response = JSONResponse(body, refusal.status, refusal.headers)
+        response.headers["Docker-Distribution-Api-Version"] = "registry/2.0"
+        return response
+
+    async def _route(self, http: Request) -> Response:
+        path, token = http.scope["path"], _token(http)
+        if path == TOKEN_PATH:
+            return self._issue_token(http, token)
+        if path == "/v2/" and (token == ANONYMOUS or self._tokens.accepts(token)):
+            return JSONResponse({})
+        if not self._tokens.accepts(token):
+            raise _unauthorized(http, token)
+        match = _PATH.fullmatch(path)
+        if match is None:
+            raise PushError(405, "UNSUPPORTED", "there is no such endpoint")
+        repository = self._repository(match["name"], http.query_params.get("ns"))
+        http.scope[LARGE_BODY] = True
+        return await self._change(http, repository, match["kind"], match["last"])
+
+    async def _change(self, http: Request, repository: Repository, kind: str, last: str) -> Response:
+        match http.method, kind, last:
+            case "POST", "blobs/uploads", "":
+                return await self._begin(http, repository)
+            case _, "blobs/uploads", key:
+                return await self._continue(http, repository, key)
+            case "PUT", "manifests", reference:
+                return await self._put_manifest(http, Name(repository, parse_reference(reference)))
+            case "DELETE", "manifests", reference:
+                return await self._delete_manifest(http, Name(repository, parse_reference(reference)))
+            case "DELETE", "blobs", digest:
+                if not self._names.remove_blob(Digest.parse(digest)):
+                    raise PushError(404, "BLOB_UNKNOWN", f"{digest} was not pushed")
+                return Response(status_code=202)
+        raise PushError(405, "UNSUPPORTED", f"{http.method} is not supported here")
+
+    def _issue_token(self, http: Request, password: str) -> Response:
+        if http.method != "GET":  # OAuth 2; clients fall back to GET
+            raise PushError(404, "UNSUPPORTED", "request a token with GET")
+        if password and not self._tokens.accepts(password):
+            raise _unauthorized(http, password)
+        return JSONResponse({"token": password or ANONYMOUS, "expires_in": 3600})
+
+    def _repository(self, path: str, registry: str | None) -> Repository:
+        first, _, rest = path.partition("/")
+        registry, name = (registry, path) if registry else (first, rest)
+        if registry not in self._registries or not name:
+            advice = f"begin the image's path with {REGISTRY}/, or add its registry to push_registries"
+            raise PushError(403, "DENIED", f"the cluster does not accept pushes to {path[:255]}: {advice}")
+        return Repository.parse(registry, name)
+
+    # Blobs.
+
+    async def _begin(self, http: Request, repository: Repository) -> Response:
+        query = http.query_params
+        if "mount" in query and self._names.keep_blob(mounted := Digest.parse(query["mount"])):
+            return _created(repository, "blobs", mounted)
+        if len(self._sessions) >= UPLOADS_MAX:
+            raise PushError(503, "UNAVAILABLE", f"this node has {UPLOADS_MAX} unfinished uploads; try again later")
+        if re.fullmatch("[0-9]{1,18}", query.get("size", "")):  # from `skvaller load`, to be refused before it sends
+            self._directory.require(int(query["size"]))
+        algorithm = query.get("digest-algorithm") or query.get("digest", "").partition(":")[0]
+        key, upload = secrets.token_hex(16), self._directory.begin("sha512" if algorithm == "sha512" else "sha256")
+        self._sessions[key] = _Session(repository, upload, time.monotonic())
+        if "digest" in query:
+            return await self._receive(http, key, last=True)
+        return Response(status_code=202, headers=self._progress(key))
+
+    async def _continue(self, http: Request, repository: Repository, key: str) -> Response:
+        session = self._sessions.get(key)
+        if session is None or session.repository != repository:
+            raise PushError(404, "BLOB_UPLOAD_UNKNOWN", "this upload has ended; start it again")
+        if http.method in {"GET", "HEAD"}:
+            return Response(status_code=204, headers=self._progress(key))
+        if session.idle_since is None:
+            raise PushError(416, "BLOB_UPLOAD_INVALID", "another request writes to this upload", self._progress(key))
+        if http.method == "DELETE":
+            await self._sessions.pop(key).upload.abort()
+            return Response(status_code=204)
+        if http.method not in {"PATCH", "PUT"}:
+            raise PushError(405, "UNSUPPORTED", f"{http.method} is not supported here")
+        if "content-range" in http.headers:
+            chunk = _CHUNK.fullmatch(http.headers["content-range"])
+            if chunk is None or int(chunk[1]) != session.upload.size:
+                message = f"the next chunk begins at byte {session.upload.size}"
+                raise PushError(416, "BLOB_UPLOAD_INVALID", message, self._progress(key))
+        return await self._receive(http, key, last=http.method == "PUT")
+
+    async def _receive(self, http: Request, key: str, *, last: bool) -> Response:
+        async with self._writing(key) as session:
+            digest = Digest.parse(http.query_params.get("digest", "")) if last else None
+            self._directory.require(int(http.headers.get("content-length", 0)))
+            await session.upload.append(_body(http))
+            if digest is None:
+                return Response(status_code=202, headers=self._progress(key))
+            await session.upload.commit(digest)
+        del self._sessions[key]
+        return _created(session.repository, "blobs", digest)
+
+    @asynccontextmanager
+    async def _writing(self, key: str) -> AsyncGenerator[_Session]:
+        """Use a session for one request. A request that fails ends the upload."""
+        session = self._sessions[key]
+        session.idle_since = None
+        try:
+            yield session
+        except BaseException:
+            await self._sessions.pop(key).upload.abort()
+            raise
+        session.idle_since = time.monotonic()
+
+    def _progress(self, key: str) -> dict[str, str]:
+        session = self._sessions[key]
+        return {
+            "Location": f"/v2/{session.repository}/blobs/uploads/{key}",
+            "Range": f"0-{max(0, session.upload.size - 1)}",
+            "Docker-Upload-UUID": key,
+        }
+
+    # Manifests.
+
+    async def _put_manifest(self, http: Request, name: Name) -> Response:
+        data = bytearray()
+        async for chunk in _body(http):
+            data += chunk
+            if len(data) > MANIFEST_BYTES_MAX:
+                raise PushError(413, "MANIFEST_INVALID", f"a manifest may have at most {MANIFEST_BYTES_MAX} bytes")
+        record, holders = await self._names.push(name, bytes(data))
+        assert record.digest is not None
+        self._count("pushed")
+        log.info("%s pushed %s (%s); it is on %s", _origin(http), name, record.digest, ", ".join(holders))
+        response = _created(name.repository, "manifests", record.digest)
+        if record.subject is not None:
+            response.headers["OCI-Subject"] = str(record.subject)
+        if len(holders) == 1:
+            response.headers["Warning"] = '299 - "no other node accepts pushes, so this node has the only copy"'
+        return response
+
+    async def _delete_manifest(self, http: Request, name: Name) -> Response:
+        if not await self._names.remove(name):
+            raise PushError(404, "MANIFEST_UNKNOWN", f"{name} was not pushed; see `skvaller images`")
+        self._count("removed")
+        log.info("%s removed %s", _origin(http), name)
+        return Response(status_code=202)
+
+
+def _is_ours(scope: Scope) -> bool:
+    path: str = scope["path"]
+    if path in {"/v2/", TOKEN_PATH}:
+        return True
+    if scope["method"] not in {"GET", "HEAD"}:
+        return path.startswith("/v2/")
+    return path.rpartition("/")[0].endswith("/blobs/uploads")
+
+
+def _is_our_credential(name: bytes, value: bytes) -> bool:
+    return name == b"authorization" and read_token(value.decode("latin-1")).startswith(PREFIX)
+
+
+def _token(http: Request) -> str:
+    return read_token(http.headers.get("authorization", ""))
+
+
+def _unauthorized(http: Request, token: str) -> PushError:
+    problem = "pushing needs the push token" if token in {"", ANONYMOUS} else "this is not the cluster's push token"
+    challenge = f'Bearer realm="http://{http.headers["host"]}{TOKEN_PATH}",service="skvaller"'
+    message = f"{problem}: log in with any user name and the output of `skvaller token` as the password"
+    return PushError(401, "UNAUTHORIZED", message, {"WWW-Authenticate": challenge})
+
+
+def _refusal(error: Exception) -> PushError:
+    if isinstance(error, PushError):
+        return error
+    status, code = next(answer for kind, answer in _REFUSALS.items() if isinstance(error, kind))
+    return PushError(status, code, str(error) or "the client closed the connection")
+
+
+def _created(repository: Repository, kind: str, digest: Digest) -> Response:
+    headers = {"Location": f"/v2/{repository}/{kind}/{digest}", "Docker-Content-Digest": str(digest)}
+    return Response(status_code=201, headers=headers)
+
+
+def _origin(http: Request) -> str:
+    """The client, for the log. A port-forward hides its address, so its program is named too."""
+    address = f"{http.client.host}:{http.client.port}" if http.client else "a client"
+    return f"{address} ({http.headers.get('user-agent', '')[:200]!r})"
+
+
+async def _body(http: Request) -> AsyncGenerator[bytes]:
+    chunks = http.stream()
+    while True:
+        try:
+            async with asyncio.timeout(SILENCE_S_MAX):
+                chunk = await anext(chunks, None)
+        except TimeoutError:
+            message = f"the client sent nothing for {SILENCE_S_MAX:.0f} s"
+            raise PushError(408, "BLOB_UPLOAD_INVALID", message, {"Connection": "close"}) from None
+        if chunk is None:
+            return
+        yield chunk

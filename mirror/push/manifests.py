@@ -1,0 +1,99 @@
+"""What a pushed manifest lists. Nothing here does I/O.
+
+`mirror.content.manifest` skips what it cannot read. This reader refuses it instead. containerd uses a blob that it
+already has without asking for it, so a manifest that lists a digest unnoticed could run a protected image. For the same
+reason field names have to be exact and unique: Go's JSON decoder ignores case.
+
+Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, Final
+
+from mirror.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, Digest, Kind, manifest_media_type
+
+_FIELDS: Final = frozenset({"config", "layers", "manifests", "digest", "mediatype", "urls"})
+_INDEXES: Final = (OCI_INDEX, DOCKER_LIST)
+
+
+class InvalidManifestError(ValueError):
+    """The bytes are not an image manifest or an index. Nothing was changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """An object that a manifest lists. A `foreign` layer has URLs, and clients do not push it."""
+
+    kind: Kind
+    digest: Digest
+    size: int
+    foreign: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """An image manifest or an index. `document` is all of its JSON."""
+
+    media_type: str
+    parts: tuple[Part, ...]
+    subject: Digest | None
+    document: dict[str, Any]
+
+    @classmethod
+    def parse(cls, data: bytes) -> Manifest:
+        """Raises `InvalidManifestError`."""
+        try:
+            document = json.loads(data.decode(), object_pairs_hook=_Object)
+            media_type = manifest_media_type(data)
+            if media_type not in {OCI_MANIFEST, DOCKER_MANIFEST, *_INDEXES}:
+                raise ValueError("it is not an OCI or Docker (schema 2) manifest or index")
+            _check_names(document)
+            subject = _part(Kind.MANIFEST, document["subject"]).digest if document.get("subject") else None
+            return cls(media_type, _parts(document, is_index=media_type in _INDEXES), subject, document)
+        except (ValueError, RecursionError) as error:
+            raise InvalidManifestError(f"the manifest is invalid: {error}") from error
+
+    def as_referrer(self, digest: Digest, size: int) -> dict[str, Any]:
+        """Its entry in the list of a subject's referrers (distribution-spec 1.1, "Listing Referrers")."""
+        artifact_type = self.document.get("artifactType") or (self.document.get("config") or {}).get("mediaType")
+        optional = {"artifactType": artifact_type, "annotations": self.document.get("annotations")}
+        entry = {"mediaType": self.media_type, "digest": str(digest), "size": size}
+        return entry | {name: value for name, value in optional.items() if value}
+
+
+class _Object(dict[str, Any]):
+    """A JSON object that remembers its names, including repeated ones."""
+
+    def __init__(self, pairs: list[tuple[str, Any]]) -> None:
+        super().__init__(pairs)
+        self.names = [name for name, _ in pairs]
+
+
+def _check_names(value: _Object) -> None:
+    known = [name for name in value.names if name.casefold() in _FIELDS]
+    if len(set(known)) < len(known) or any(name not in {*_FIELDS, "mediaType"} - {"mediatype"} for name in known):
+        raise ValueError("a field is repeated, or its name has the wrong case")
+
+
+def _parts(document: _Object, *, is_index: bool) -> tuple[Part, ...]:
+    if any(document.get(name) for name in (("config", "layers") if is_index else ("manifests",))):
+        raise ValueError("it has fields of both an image and an index")
+    listed = document.get("manifests" if is_index else "layers") or []
+    if not isinstance(listed, list):
+        raise ValueError("its layers or manifests are not a list")
+    if is_index:
+        return tuple(_part(Kind.MANIFEST, each) for each in listed)
+    return _part(Kind.BLOB, document.get("config")), *(_part(Kind.BLOB, each, is_layer=True) for each in listed)
+
+
+def _part(kind: Kind, descriptor: object, *, is_layer: bool = False) -> Part:
+    if not isinstance(descriptor, _Object):
+        raise ValueError("a descriptor is missing")
+    _check_names(descriptor)
+    size = descriptor.get("size")
+    if type(size) is not int or size < 0:
+        raise ValueError("a descriptor has no size")
+    return Part(kind, Digest.parse(str(descriptor.get("digest"))), size, is_layer and bool(descriptor.get("urls")))

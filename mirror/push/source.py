@@ -1,0 +1,231 @@
+"""Pulls of pushed images.
+
+To the rest of the agent the holders of a pushed image are its registry. So nodes that pull it at the same time share
+one transfer, and a node that has pulled it serves it, as with any other image.
+
+A tag means what the catalog says, at once and without a cache. Only objects that a node has in its push directory are
+served under a pushed name. So such a name never leads to a blob of another registry, and a removed image is gone even
+where a runtime still has it.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Any
+
+import orjson
+
+from mirror.content.listings import Listing
+from mirror.content.source import FirstOf, Request, read_all
+from mirror.errors import NotFoundError, UnavailableError
+from mirror.oci import MANIFEST_BYTES_MAX, OCI_INDEX, Digest, InvalidDigestError, Kind, Tag
+from mirror.push.catalog import Name, blob_key
+from mirror.push.manifests import Manifest
+from mirror.push.names import REGISTRY
+from mirror.registry.request import read_path, read_registry
+from mirror.upstream.source import Upstream
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from gossip import Node
+    from mirror.cluster.members import Holder, Index, Target
+    from mirror.content.listings import ListingRequest, Lists
+    from mirror.content.source import Content, Source
+    from mirror.oci import Descriptor
+    from mirror.push.directory import Directory
+    from mirror.push.replicator import Replicator
+
+
+class Registries:
+    """The registry names that take pushes: `skvaller.internal`, and the operator's names or patterns."""
+
+    def __init__(self, patterns: Collection[str]) -> None:
+        self.patterns = (REGISTRY, *patterns)
+
+    def __contains__(self, registry: str) -> bool:
+        return any(registry == pattern or fnmatchcase(registry, pattern) for pattern in self.patterns)
+
+
+class HolderIndex:
+    """An `Index` of the blobs in the members' push directories."""
+
+    def __init__(self, node: Node, cluster: Index) -> None:
+        self._node = node
+        self._cluster = cluster
+
+    def me(self) -> Target:
+        """This node."""
+        return self._cluster.me()
+
+    def holders(self, digest: Digest) -> Sequence[Holder]:
+        """The other members that have a pushed blob."""
+        found = (self.member(member.name) for member in self._node.holders(blob_key(digest)))
+        return [holder for holder in found if holder is not None]
+
+    def member(self, name: str) -> Holder | None:
+        """How to reach a member."""
+        return self._cluster.member(name)
+
+
+class PushedImages:
+    """The registry that the cluster is: a `Source` and `Lists` of this node's directory and the other `holders`."""
+
+    def __init__(self, registries: Registries, replicator: Replicator, directory: Directory, holders: Source) -> None:
+        self.registries = registries
+        self.directory = directory
+        self._replicator = replicator
+        self._copies = FirstOf([directory, holders])
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object. Raises `SourceError`."""
+        return await self._copies.resolve(await self.by_digest(request))
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. Raises `SourceError`."""
+        return await self._copies.open(replace(await self.by_digest(request), gaps=None))  # as one stream
+
+    async def by_digest(self, request: Request) -> Request:
+        """The request for the pushed object that is meant, without credentials. Raises `SourceError`."""
+        await self._replicator.joined.wait()
+        name, digest = Name(request.repository, request.reference), request.reference
+        if isinstance(digest, Tag):
+            record = self._replicator.catalog.find(name, time.time())
+            if record is None or record.digest is None:
+                raise NotFoundError(f"{name} was not pushed, was removed or has expired; see `skvaller images`")
+            if not self._replicator.exists(record.digest) or self._replicator.last_push_ms(name) > record.version:
+                raise UnavailableError(f"all nodes that hold {name} are down; start one of them or push it again")
+            digest = record.digest
+        elif not self._replicator.exists(digest):
+            raise NotFoundError(f"{name} was not pushed")
+        return replace(request, reference=digest, authorization=None)
+
+    async def list(self, request: ListingRequest) -> Listing:
+        """One page of tags, or the referrers of a manifest. Raises `SourceError`."""
+        await self._replicator.joined.wait()
+        images, query = self._replicator.catalog.images(time.time(), request.repository), dict(request.query)
+        if request.subject is not None:
+            digests = {each.digest for each in images if each.digest and each.subject == request.subject}
+            return await self._referrers(request, sorted(digests), query.get("artifactType"))
+        tags = sorted(str(each.name.reference) for each in images if isinstance(each.name.reference, Tag))
+        tags = [tag for tag in tags if tag > query.get("last", "")]
+        number = query.get("n", "")
+        page = tags[: int(number)] if number.isascii() and number.isdecimal() and len(number) < 10 else tags
+        following = (("n", number), ("last", page[-1])) if 0 < len(page) < len(tags) else ()
+        body = orjson.dumps({"name": str(request.repository), "tags": page})
+        return Listing("application/json", body, next_query=following)
+
+    async def _referrers(self, request: ListingRequest, digests: Sequence[Digest], wanted: str | None) -> Listing:
+        entries: list[dict[str, Any]] = []
+        for digest in digests:
+            content = await self._copies.open(Request(request.repository, Kind.MANIFEST, digest))
+            data = await read_all(content.body, MANIFEST_BYTES_MAX)
+            entries.append(Manifest.parse(data).as_referrer(digest, len(data)))
+        entries = [each for each in entries if not wanted or each.get("artifactType") == wanted]
+        body = orjson.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries})
+        return Listing(OCI_INDEX, body, "artifactType" if wanted else "")
+
+
+class PushedOrUpstream(Upstream):
+    """The registries, of which the cluster answers for those that take pushes. Their names never reach the DNS."""
+
+    def __init__(self, images: PushedImages, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._images = images
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        return await (self._images.resolve if self._is_pushed(request) else super().resolve)(request)
+
+    async def authorize(self, request: Request) -> Descriptor:
+        """Every client may pull a pushed image."""
+        return await (self._images.resolve if self._is_pushed(request) else super().authorize)(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object."""
+        return await (self._images.open if self._is_pushed(request) else super().open)(request)
+
+    async def list(self, request: ListingRequest) -> Listing:
+        """Get one page of a list."""
+        return await (self._images.list if self._is_pushed(request) else super().list)(request)
+
+    async def greet(self, registry: str, authorization: str | None) -> None:
+        """Pushed images need no login."""
+        if registry not in self._images.registries:
+            await super().greet(registry, authorization)
+
+    def _is_pushed(self, request: Request | ListingRequest) -> bool:
+        return request.repository.registry in self._images.registries
+
+
+class ForClients:
+    """The client port's `Source` and `Lists`. Pushed names bypass the mirroring rules, which `mirror` applies."""
+
+    def __init__(self, images: PushedImages, pull: Source, mirror: Source, lists: Lists) -> None:
+        self._images = images
+        self._pull = pull
+        self._mirror = mirror
+        self._lists = lists
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        if request.repository.registry not in self._images.registries:
+            return await self._mirror.resolve(request)
+        descriptor = await self._images.resolve(request)
+        if request.kind is Kind.BLOB:  # a pushing client now skips this blob, and lists it in its manifest later
+            self._images.directory.touch(descriptor.digest)
+        return descriptor
+
+    async def open(self, request: Request) -> Content:
+        """Open an object."""
+        if request.repository.registry not in self._images.registries:
+            return await self._mirror.open(request)
+        request = await self._images.by_digest(request)
+        return await FirstOf([self._images.directory, self._pull]).open(request)
+
+    async def list(self, request: ListingRequest) -> Listing:
+        """Get one page of a list."""
+        is_pushed = request.repository.registry in self._images.registries
+        return await (self._images if is_pushed else self._lists).list(request)
+
+
+class ForPeers:
+    """The peer port's `Source`: this node's push directory for pushed names, and then `others`."""
+
+    def __init__(self, images: PushedImages, others: Source) -> None:
+        self._registries = images.registries
+        self._directory = images.directory
+        self._others = others
+        self._both = FirstOf([images.directory, others])
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        return await self._source(request).resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object."""
+        return await self._source(request).open(request)
+
+    def _source(self, request: Request) -> Source:
+        is_pushed = request.repository.registry in self._registries and isinstance(request.reference, Digest)
+        return self._both if is_pushed else self._others
+
+    def past_slots(self, with_slots: ASGIApp, without: ASGIApp) -> ASGIApp:
+        """An app that serves this node's pushed blobs `without` upload slots, and all other requests `with_slots`.
+
+        A node that finds all slots taken is sent to other nodes or to the registry. Here the holder is the registry.
+        """
+
+        async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+            asked, is_here = read_path(scope["path"]), False
+            if asked is not None and read_registry(scope) in self._registries:
+                with suppress(InvalidDigestError):
+                    is_here = Digest.parse(asked.reference) in self._directory.sizes
+            await (without if is_here else with_slots)(scope, receive, send)
+
+        return answer

@@ -1,0 +1,42 @@
+"""The push token: it is derived from the cluster secret, allows pushing and removing, and nothing else."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from gossip import ClusterSecret
+
+PREFIX: Final = "skvaller-push-"
+"""Marks credentials as ours, so that they are never forwarded to a registry."""
+ANONYMOUS: Final = f"{PREFIX}anonymous"
+"""The bearer token of a client without credentials. It allows nothing that a request without a token could not do."""
+
+
+class PushTokens:
+    """The tokens of the current secret and, during a rotation, of the previous ones."""
+
+    def __init__(self, secret: ClusterSecret) -> None:
+        self._tokens = [PREFIX + key.hex() for key in secret.derive_all(b"skvaller push token")]
+
+    @property
+    def current(self) -> str:
+        """The token to give to users."""
+        return self._tokens[0]
+
+    def accepts(self, token: str) -> bool:
+        """Whether it is a push token. The comparison takes constant time."""
+        return any(hmac.compare_digest(token.encode(), each.encode()) for each in self._tokens)
+
+
+def read_token(authorization: str) -> str:
+    """The bearer token or the password in an Authorization header; "" if there is none. The user name is ignored."""
+    scheme, _, value = authorization.strip().partition(" ")
+    if scheme.lower() != "basic":
+        return value.strip()
+    try:
+        return base64.b64decode(value).decode().partition(":")[2].strip()
+    except ValueError:
+        return ""
