@@ -418,7 +418,9 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     paths = peers.paths
     members = Batches(agent.node, cluster.takes_batches)
     stack.push_async_callback(members.aclose)
-    claims = Claims(members, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable)
+    claims = Claims(
+        members, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
+    )
     stack.push_async_callback(claims.aclose)
     contacts, piece_pace = Contacts(settings.name, random.Random()), PiecePace()  # noqa: S311 (spreads load)
     givers = PieceTaker(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
@@ -738,6 +740,7 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
         agent.cluster.near,
         sources.pace.is_slow,
         partial(_chains, agent),
+        lambda digest: agent.node.holds(content_key(digest)),
     )
     observer = sources.journal.face("peer", face)
     app = create_registry(WithinLimits(given, agent.descriptors), observer)

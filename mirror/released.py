@@ -73,6 +73,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.peer_mac": "mirror.peers.mac",
     "mirror.peer_tls": "mirror.peers.tls",
     "mirror.peers": "mirror.peers.source",
+    "mirror.peers.comparison": "mirror.retired.comparison",
     "mirror.pieces": "mirror.content.pieces",
     "mirror.pipes": "mirror.server.pipes",
     "mirror.policy": "mirror.access.policy",

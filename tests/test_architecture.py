@@ -40,6 +40,7 @@ PURE = (
     "mirror/errors.py",
     "mirror/oci.py",
     "mirror/peers/headers.py",
+    "mirror/peers/health.py",
     "mirror/peers/mac.py",
     "mirror/peers/ranking.py",
     "mirror/prefetch/copies.py",

@@ -6,11 +6,12 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from gossip import UnansweredError
 from mirror.errors import UnavailableError
-from mirror.herd.leases import FIRST_S, GRACE_S, RENEW_S, Leases
+from mirror.herd.leases import FIRST_S, GRACE_S, RENEW_S, RENEWED_S, Leases
 from mirror.herd.messages import (
     Claim,
     End,
@@ -25,6 +26,8 @@ from mirror.herd.messages import (
     read_verdict,
     write,
 )
+from mirror.peers.deadlines import Deadlines
+from mirror.peers.health import TIMING, Health
 from mirror.peers.hedging import Patience
 
 if TYPE_CHECKING:
@@ -36,21 +39,12 @@ if TYPE_CHECKING:
     from mirror.herd.messages import Question, Small, Verdict
     from mirror.herd.pace import Pace
 
-ANSWER_S: Final = 0.5
-"""How long a coordinator may take before the next in rank is asked."""
-LATE: Final = 4
-"""An answer is late when it takes so many times as long as nine of ten others. Then it is found out whether those that
-may be needed next answer, and whether the paths to all of them work: what is true of one is often true of others, and a
-pull is to wait for all of them at once."""
-LATE_S_MIN: Final = 0.1
-LATE_S_MAX: Final = ANSWER_S / 2
-SILENT_S: Final = 5.0
-"""How often one that did not answer is asked whether it does again; until then the others are asked first."""
+ANSWER_S: Final = TIMING.answer_s
+LATE_ANSWER_S: Final = TIMING.busy_answer_s
+SILENT_S: Final = TIMING.reask_s
+"""The defaults of `mirror.peers.health.Timing`, under their released names."""
 SILENT_TRIES_MAX: Final = 60
-"""By then gossip knows whether it is a member."""
-LATE_ANSWER_S: Final = 1.5
-"""How long it may take when none of them answered in that time: nodes are busy when a herd begins, and each that
-went its own way would cost one more copy."""
+"""How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
 DONE_LATE_S: Final = 0.25
 """How long the end of a short lease may wait to be told, together with others. Those who claim meanwhile follow this
 node, as they would afterwards; only if it dies in that time do they wait for it, as for one that dies half-way."""
@@ -92,9 +86,9 @@ class Coordinator:
 class Claims:
     """How this node claims, renews and releases. Closed by `aclose`.
 
-    `closed_s` tells for how long the path to a member has been closed (`mirror.peers.paths`), `until_unreachable`
-    raises `UnavailableError` when there is no connection to it. `late` is told of members whose answer is late, and of
-    those that may be next.
+    `closed_s` returns how long a member has been down (`mirror.peers.paths`), and `until_unreachable` raises
+    `UnavailableError` when it accepts no connection. `late` gets the members whose answer is late, and those that may
+    be asked next. `deadlines` limits the waits, and its `health` is told which coordinators are silent.
     """
 
     def __init__(
@@ -104,6 +98,8 @@ class Claims:
         closed_s: Callable[[str], float] = lambda _name: 0.0,
         late: Callable[[list[str]], None] = lambda _names: None,
         until_unreachable: Callable[[str], AbstractAsyncContextManager[None]] = lambda _name: nullcontext(),
+        *,
+        deadlines: Deadlines | None = None,
     ) -> None:
         self._members = members
         self.roster = roster
@@ -111,7 +107,9 @@ class Claims:
         self._late = late
         self._until_unreachable = until_unreachable
         self._answers = Patience()
-        self._silent: dict[str, float] = {}  # who does not answer, and since when
+        self._deadlines = deadlines or Deadlines(Health())
+        self._health = self._deadlines.health
+        self._timing = self._health.timing
         self._waits: dict[str, set[asyncio.Timeout]] = {}  # for the answers of those that may turn out to be silent
         self._tasks: set[asyncio.Task[object]] = set()
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
@@ -121,7 +119,7 @@ class Claims:
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
         """What the first coordinator that answers says; when none does, twice, this node goes its own way.
 
-        A `patient` claim gives the first in rank `LATE_ANSWER_S`: a second copy of a large object costs more than that.
+        A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more.
         """
         if (claim.scope, claim.object) in self._done:
             self._tell_done()
@@ -132,7 +130,7 @@ class Claims:
         began = clock() - claim.waited_s
         if patient and (verdict := await self._ask_patiently(claim)):
             return verdict
-        for answer_s in (ANSWER_S, LATE_ANSWER_S):
+        for answer_s in (self._timing.answer_s, self._timing.busy_answer_s):
             ranked = self._coordinators(claim)
             # Whoever leads by the word of one that is silent has told the next in rank since then.
             told_s = min(self._silent_s(ranked[0]), GRACE_S)
@@ -141,10 +139,10 @@ class Claims:
                 # Anew each time: while one was waited for, it was found out whether the others answer.
                 name = min(left, key=lambda name: self._silent_s(name) > 0)
                 left.remove(name)
-                late = asyncio.get_running_loop().call_later(self._late_s, self._look_ahead, name, ranked)
+                late = self._deadlines.after(self._late_s, partial(self._look_ahead, name, ranked))
                 try:
                     claim = replace(claim, second=name != ranked[0], waited_s=max(clock() - began, told_s))
-                    if answer_s == ANSWER_S:
+                    if answer_s == self._timing.answer_s:
                         return await self._ask_first(name, claim)
                     return await self._ask(name, claim, answer_s)
                 except (UnansweredError, ValueError) as error:
@@ -155,9 +153,11 @@ class Claims:
 
     async def look(self, member: str, look: Look) -> bool | None:
         """Whether a member that gives an object to this one is too slow; None when it does not say."""
+        if look.rate and self._health.is_lagging(asyncio.get_running_loop().time()):
+            return False
         try:
             # One that still sends is alive, and its answer waits in the same queues as its bytes.
-            seen = await self._ask(member, look, LATE_ANSWER_S if look.rate else ANSWER_S)
+            seen = await self._ask(member, look, self._timing.busy_answer_s if look.rate else self._timing.answer_s)
         except (UnansweredError, ValueError):
             return None
         return seen.slow if isinstance(seen, Seen) else None
@@ -200,13 +200,15 @@ class Claims:
         counted as well, two leaders could each give way to the other.
         """
         names = names or self._coordinators(word)
-        verdicts = await asyncio.gather(*(self._ask(name, word) for name in names), return_exceptions=True)
+        # The next renewal waits for this one, so a dead coordinator must not hold it up until the lease expires.
+        asking = (self._ask(name, word, self._timing.answer_s, RENEWED_S / 2) for name in names)
+        verdicts = await asyncio.gather(*asking, return_exceptions=True)
         first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
         return first.leader if isinstance(first, Follow) else ""
 
     async def _tell_one(self, release: Release, name: str) -> None:
         with suppress(UnansweredError, ValueError):
-            await self._ask(name, release)
+            await self._ask(name, release, self._timing.answer_s)
 
     def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run something for as long as it takes, at most until `aclose`."""
@@ -223,10 +225,18 @@ class Claims:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _ask(self, name: str, question: Question | Look, answer_s: float = ANSWER_S) -> Verdict:
+    async def _ask(
+        self, name: str, question: Question | Look, answer_s: float, limit_s: float | None = None
+    ) -> Verdict:
+        """Wait `answer_s` and the allowance for this agent's lag, but never more than `limit_s`."""
         clock = asyncio.get_running_loop().time
         began = clock()
-        answer = await self._members.ask(name, write(question), answer_s)
+        try:
+            async with self._deadlines.timeout(answer_s):
+                limit_s = limit_s or answer_s + self._timing.allowance_s_max
+                answer = await self._members.ask(name, write(question), limit_s)
+        except TimeoutError:
+            raise UnansweredError(f"{name} did not answer within {clock() - began:.1f} s") from None
         if name != self.roster().me.name:
             self._answers.note(clock() - began)
         return read_verdict(answer)
@@ -235,9 +245,9 @@ class Claims:
         """What the first coordinator says, also if it was late for other questions a moment ago."""
         ranked = self._coordinators(claim)
         name = ranked[0]
-        if self.closed_s(name) or (left_s := LATE_ANSWER_S - self._silent_s(name)) <= 0:
+        if self.closed_s(name) or (left_s := self._timing.busy_answer_s - self._silent_s(name)) <= 0:
             return None
-        late = asyncio.get_running_loop().call_later(self._late_s, self._look_ahead, name, ranked)
+        late = self._deadlines.after(self._late_s, partial(self._look_ahead, name, ranked))
         try:
             async with self._until_unreachable(name):
                 return await self._ask(name, claim, left_s)
@@ -259,7 +269,7 @@ class Claims:
         waits.add(wait)
         try:
             async with wait, self._until_unreachable(name):
-                verdict = await self._ask(name, question)
+                verdict = await self._ask(name, question, self._timing.answer_s)
             self._waits.pop(name, None)
             return verdict
         except TimeoutError:
@@ -268,18 +278,20 @@ class Claims:
             raise UnansweredError(f"{name} cannot be reached: {error}") from None
         except (UnansweredError, ValueError):
             waits.discard(wait)
-            self._note_silent(name, self._waits.pop(name) if self._waits.get(name) is waits else ())
+            self._note_silent(
+                name, self._waits.pop(name) if self._waits.get(name) is waits else (), self._timing.answer_s
+            )
             raise
         finally:
             waits.discard(wait)
             if not waits and self._waits.get(name) is waits:
                 del self._waits[name]
 
-    def _note_silent(self, name: str, waits: Iterable[asyncio.Timeout], silent_s: float = ANSWER_S) -> None:
+    def _note_silent(self, name: str, waits: Iterable[asyncio.Timeout], silent_s: float) -> None:
         now = asyncio.get_running_loop().time()
-        if name not in self._silent:
+        if not self._health.silent_s(name, now):
             self.spawn(self._listen_for(name))
-        self._silent[name] = min(self._silent.get(name, now), now - silent_s)
+        self._health.unanswered(name, now - silent_s)
         for wait in waits:
             wait.reschedule(now)
 
@@ -288,7 +300,7 @@ class Claims:
         others = [name for name in ranked if name != self.roster().me.name]
         self._late([late, *(name for name in others if name != late)])
         for name in others:
-            if name not in self._silent and name not in self._waits:
+            if not self._health.silent_s(name, asyncio.get_running_loop().time()) and name not in self._waits:
                 self.spawn(self._sound(name))
 
     async def _sound(self, name: str) -> None:
@@ -300,21 +312,21 @@ class Claims:
         """Ask one that is silent until it answers: no claim waits for that."""
         for _ in range(SILENT_TRIES_MAX):
             try:
-                await self._ask(name, Release(Scope.CLUSTER, "", End.LOST), LATE_ANSWER_S)
+                await self._ask(name, Release(Scope.CLUSTER, "", End.LOST), self._timing.busy_answer_s)
                 break
             except (UnansweredError, ValueError):
-                await asyncio.sleep(SILENT_S - LATE_ANSWER_S)
-        del self._silent[name]
+                await asyncio.sleep(self._timing.reask_s - self._timing.busy_answer_s)
+        self._health.answers_again(name)
 
     @property
     def _late_s(self) -> float:
-        return min(max(LATE * self._answers.usual_s, LATE_S_MIN), LATE_S_MAX)
+        """After how long an answer is late. Then all coordinators are probed, so a pull waits for them only once."""
+        timing = self._timing
+        return min(max(timing.late_factor * self._answers.usual_s, timing.answer_s / 5), timing.answer_s / 2)
 
     def _silent_s(self, name: str) -> float:
         """For how long one has been silent, to this node's questions or as a peer; 0 for one that answers."""
-        since = self._silent.get(name)
-        silent_s = asyncio.get_running_loop().time() - since if since is not None else 0.0
-        return max(silent_s, self.closed_s(name))
+        return max(self._health.silent_s(name, asyncio.get_running_loop().time()), self.closed_s(name))
 
     def _coordinators(self, question: Question) -> list[str]:
         roster, key = self.roster(), question.object.encode()

@@ -1,12 +1,12 @@
 """Which holder to ask first: pure decisions over what is known of the peers.
 
-The best ranked come first (not avoided, not suspected, not full, in this node's zone), and among equals the less
+The best ranked come first (up, not suspected by gossip, not full, in this node's zone), and among equals the less
 loaded of two taken at random, which spreads load almost as well as knowing everybody's (Mitzenmacher, "The power of
 two choices in randomized load balancing", 2001).
 
 A holder's load is what it told last of other uploads, as long as that is fresh, and this node's own transfers from it.
 
-A holder that failed is avoided for a while: it is asked last, not never, for it may be the only one left.
+A holder that is not up (`mirror.peers.health`) is asked last rather than never, because it may be the only one left.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.cluster.members import Holder
 from mirror.errors import CorruptError
 from mirror.peers.headers import SLOTS
+from mirror.peers.health import TIMING, Health, Verdict
 
 if TYPE_CHECKING:
     import random
@@ -26,10 +27,9 @@ if TYPE_CHECKING:
     from mirror.errors import UnavailableError
     from mirror.peers.headers import Load
 
-AVOID_S: Final = 10.0
-"""How long a holder that failed is asked last."""
-AVOID_CORRUPT_S: Final = 300.0
-"""The same for one that gave wrong bytes."""
+AVOID_S: Final = TIMING.avoid_s
+AVOID_CORRUPT_S: Final = TIMING.avoid_corrupt_s
+"""The defaults, under their released names."""
 LOAD_FRESH_S: Final = 5.0
 """How long a peer's word on its load counts; a layer of 100 MB takes about a second."""
 SWEEP_S: Final = 60.0
@@ -71,21 +71,15 @@ class _Told:
     at: float
 
 
-@dataclass(frozen=True, slots=True)
-class _Avoided:
-    until: float
-    because: str
-
-
 class PeerRanking:
     """What this node's own transfers have shown of each peer. `zone` is this node's."""
 
-    def __init__(self, zone: str, rng: random.Random, clock: Callable[[], float]) -> None:
+    def __init__(self, zone: str, rng: random.Random, clock: Callable[[], float], health: Health | None = None) -> None:
+        self.health = health or Health()
         self._zone = zone
         self._rng = rng
         self._clock = clock
         self._busy: Counter[str] = Counter()
-        self._avoided: dict[str, _Avoided] = {}
         self._told: dict[str, _Told] = {}
         self._swept_at = clock()
 
@@ -107,18 +101,15 @@ class PeerRanking:
 
     def fail(self, holder: Holder, error: UnavailableError) -> None:
         """The holder did not give what it was asked for."""
-        until = self._clock() + (AVOID_CORRUPT_S if isinstance(error, CorruptError) else AVOID_S)
-        before = self._avoided.get(holder.target.name)
-        if before is None or before.until <= until:
-            self._avoided[holder.target.name] = _Avoided(until, str(error))
+        self.health.download_failed(
+            holder.target.name, str(error), self._clock(), corrupt=isinstance(error, CorruptError)
+        )
         self._sweep()
 
     def opinion(self, holder: Holder) -> Opinion:
         """What `ranked` goes by, for people."""
         now = self._clock()
-        avoided = self._avoided.get(holder.target.name)
-        avoided_s = max(0.0, avoided.until - now) if avoided else 0.0
-        because = avoided.because if avoided and avoided_s else ""
+        avoided_s, because = self.health.avoided(holder.target.name, now)
         return Opinion(holder.zone == self._zone, avoided_s, because, self._load(holder, now))
 
     def ranked(self, holders: Sequence[Holder]) -> Iterator[Holder]:
@@ -126,8 +117,7 @@ class PeerRanking:
         now = self._clock()
         groups: dict[tuple[bool, bool, bool, bool], list[Holder]] = {}
         for holder in holders:
-            failed = self._avoided.get(holder.target.name)
-            avoided = failed is not None and failed.until > now
+            avoided = self.health.verdict(holder.target.name, now) is not Verdict.UP
             full = self._load(holder, now) >= 1
             groups.setdefault((avoided, holder.suspect, full, holder.zone != self._zone), []).append(holder)
         for _, group in sorted(groups.items()):
@@ -142,7 +132,6 @@ class PeerRanking:
         if now - self._swept_at < SWEEP_S:
             return
         self._swept_at = now
-        self._avoided = {name: avoided for name, avoided in self._avoided.items() if avoided.until > now}
         self._told = {
             name: told for name, told in self._told.items() if name in self._busy or now - told.at <= LOAD_FRESH_S
         }

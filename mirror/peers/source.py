@@ -112,9 +112,9 @@ class Peers:
         self._ranking = ranking
         self._name = name
         self._protection = protection
-        self._client = PeerClient(tls)
         self._patience = Patience()
-        self.paths = Paths(self._fetch_sample, members)
+        self.paths = Paths(self._fetch_sample, members, ranking.health)
+        self._client = PeerClient(tls, self.paths.deadlines.timeout)
         self.refused = 0
         """Requests that peers refused: they do not take this node for a member."""
 

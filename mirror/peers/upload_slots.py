@@ -5,6 +5,9 @@ of others to ask: first those that this node gives the same blob to, since they 
 forms a chain, in which each node sends a blob once, and whoever joins is sent on to its end; where that would be too
 long, a tree, in which each sends it twice. The slots of a node for all its blobs together spread them over all nodes.
 
+The first reader of a blob that this node is still downloading takes no slot. It mostly waits, it gets the bytes no
+faster than they arrive here, and refusing it would cost a second copy from the registry.
+
 A node of which each reader gets all that there is has one slot more every few seconds; for the same blob only when it
 has that from no other node. Further down a reader more would get nothing that it does not get below, and when the node
 gets more itself, all its readers would share that. Who has waited gets a slot beyond that too: nobody starves because
@@ -58,6 +61,9 @@ RAISE_S: Final = 3.0
 """So long after the last newcomer it is known how much the readers get beside each other."""
 ANSWERS_MAX: Final = 64
 """More than this, or than there are slots, are not given at a time, however long the wait and in however many parts."""
+FORWARDS_MAX: Final = 256
+"""How many blobs that are still being downloaded have a reader without a slot. A runtime downloads three layers of each
+image at a time."""
 FAR_CHILDREN_MAX: Final = 1
 """How many of them may be in other zones: the nodes of this one have no other source."""
 
@@ -91,6 +97,8 @@ class Surroundings:
     """Whether this node was found too slow of late: newcomers are sent to others, if there are any, and come back."""
     chains: Callable[[], bool] = lambda: False
     """See `goes_in_chains`."""
+    holds: Callable[[Digest], bool] = lambda _digest: True
+    """Whether this node's store has a blob."""
 
 
 class UploadSlots:
@@ -105,6 +113,7 @@ class UploadSlots:
         self._answers: list[Callable[[], bool]] = []  # whether each reader keeps up
         self._admitted_at = float("-inf")
         self._children: dict[Digest, list[str]] = {}
+        self._forwards: set[Digest] = set()  # one reader of each takes no slot
         self._sent_on: dict[Digest, dict[str, None]] = {}  # who was sent to others, in this order
         self._only: dict[Digest, str] = {}  # who was the only reader when it came, and keeps no copy for others
 
@@ -128,10 +137,11 @@ class UploadSlots:
         others = self._others(digest, child, children)
         further = child != "" and child in children  # a part, of a blob that it is given already
         spare = self._has_room()
+        forwards = not children and len(self._forwards) < FORWARDS_MAX and not self._surroundings.holds(digest)
         full = not further and load.uploads >= self._slots + beyond and not spare
-        full |= len(self._answers) >= max(ANSWERS_MAX, self._slots)
+        full |= len(self._answers) - len(self._forwards) >= max(ANSWERS_MAX, self._slots)
         spared = not beyond and others and self._surroundings.slow()
-        if full or spared or self._enough(digest, child, beyond, spare=spare and not lineage):
+        if (full and not forwards) or spared or self._enough(digest, child, beyond, spare=spare and not lineage):
             self._observer.refused("slots")
             if children and child:
                 self._note_sent_on(digest, child)
@@ -141,6 +151,8 @@ class UploadSlots:
         self._answers.append(keeps_up)
         self._admitted_at = asyncio.get_running_loop().time()
         self._children.setdefault(digest, []).append(child)
+        if forwards:
+            self._forwards.add(digest)
         self._observer.uploading(self._uploads())
         try:
             if not children:
@@ -153,13 +165,15 @@ class UploadSlots:
             self._children[digest].remove(child)
             if not self._children[digest]:
                 del self._children[digest]
+                self._forwards.discard(digest)
                 self._only.pop(digest, None)
                 self._sent_on.pop(digest, None)
             self._observer.uploading(self._uploads())
 
     def _uploads(self) -> int:
         """How many slots are taken: one for each blob and member that has it, in however many parts."""
-        return sum(len({*children} - {""}) + children.count("") for children in self._children.values())
+        readers = sum(len({*children} - {""}) + children.count("") for children in self._children.values())
+        return readers - len(self._forwards)
 
     def _has_room(self) -> bool:
         """Whether each reader still gets all that there is to give, some time after the last newcomer.

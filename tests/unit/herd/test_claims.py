@@ -13,12 +13,13 @@ import pytest
 from gossip import UnansweredError
 from mirror.cluster.roster import Place, Roster
 from mirror.herd import Claims, Coordinator, Pace
-from mirror.herd.claims import ANSWER_S, DONE_LATE_S, LATE_ANSWER_S, LATE_S_MAX, LATE_S_MIN, SILENT_S, YOUNG_S
+from mirror.herd.claims import ANSWER_S, DONE_LATE_S, LATE_ANSWER_S, SILENT_S, YOUNG_S
 from mirror.herd.leases import AGAIN_S, RENEW_S, RENEWED_S
 from mirror.herd.messages import Claim, End, Follow, Lead, Look, Question, Release, Renewal, Scope, Wait, read_question
 from mirror.peers.connection import UnreachableError
 from mirror.peers.paths import Paths
 from tests.simulated_time import run
+from tests.unit.peers.test_deadlines import starve
 
 OBJECT = "registry.test sha256:0"
 NAMES = ("ann", "bob", "cyd", "dan")
@@ -133,7 +134,7 @@ def test_the_next_in_rank_makes_a_leader_when_nobody_knew_of_one() -> None:
     play(scene)
 
 
-@pytest.mark.parametrize(("gone", "waits_s"), [(1, ANSWER_S), (2, ANSWER_S + LATE_S_MIN)])
+@pytest.mark.parametrize(("gone", "waits_s"), [(1, ANSWER_S), (2, 1.2 * ANSWER_S)])
 def test_those_that_do_not_answer_are_waited_for_together_and_once_in_a_while(gone: int, waits_s: float) -> None:
     async def scene(town: Town) -> None:
         town.gone.update(town.ranks[:gone])
@@ -195,7 +196,7 @@ def test_a_late_coordinator_has_the_path_to_it_checked_and_leads_to_no_second_le
     async def scene(town: Town) -> None:
         late: list[str] = []
         claims = Claims(Voice(town, "ann"), town.claims("ann").roster, late=late.extend)
-        town.busy_s = (LATE_S_MAX + ANSWER_S) / 2
+        town.busy_s = 0.75 * ANSWER_S
         assert await claims.claim(CLAIM) == Lead()
         assert late == [town.ranks[0], *(name for name in town.ranks[1:] if name != "ann")]
         assert await town.claims("bob").claim(CLAIM) == Follow("ann")
@@ -371,5 +372,33 @@ def test_the_ends_of_short_leases_are_told_later_and_before_the_next_claim() -> 
             await asyncio.sleep(pause_s)
         told = [(member, type(word)) for member, _, word in town.heard]
         assert told == [("bob", Claim), ("cyd", Claim), ("bob", Release)] * 2
+
+    play(scene)
+
+
+def test_a_starved_agent_waits_for_a_coordinator_that_is_as_busy_as_itself():
+    async def scene(town):
+        assert await town.claims("ann").claim(CLAIM) == Lead()
+        town.busy_s = 2 * LATE_ANSWER_S
+        starve(0.1)
+        claims = town.claims("bob")
+        assert await claims.claim(CLAIM) == Follow("ann")
+        assert {coordinator for _, coordinator, word in town.heard if isinstance(word, Claim)} == {town.ranks[0]}
+        await claims.aclose()
+
+    play(scene)
+
+
+def test_a_starved_agent_leaves_no_uploader_that_still_sends():
+    async def scene(town):
+        claims, trickle = town.claims("ann"), Look(OBJECT, 0, 1000.0, 0.0)
+        assert await claims.look("bob", trickle) is True
+        town.busy_s = 2 * LATE_ANSWER_S
+        starve(0.1)
+        await claims.claim(CLAIM)
+        assert await claims.look("bob", trickle) is False
+        town.gone.add("bob")
+        assert await claims.look("bob", replace(trickle, rate=0.0)) is None
+        await claims.aclose()
 
     play(scene)

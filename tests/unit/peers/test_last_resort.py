@@ -13,7 +13,7 @@ from mirror.cluster.members import Holder, Target
 from mirror.content.source import Content, Request, read_all
 from mirror.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import Descriptor, Digest, Kind, Repository
-from mirror.peers import paths
+from mirror.peers.health import Health, Timing
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import LastResort, Peers
 from tests.herds import Listed
@@ -42,7 +42,8 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
     """Peers of which the only one was found to be out of reach."""
     holder = Holder(Target("peer", "1.1"), f"http://127.0.0.1:{free_port()}", "")
     index = Listed([holder])
-    async with Peers(index, None, PeerRanking("", random.Random(1), asyncio.get_running_loop().time)) as peers:
+    ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(Timing(reprobe_s_min=600.0)))
+    async with Peers(index, None, ranking) as peers:
         with pytest.raises(UnavailableError):
             await peers.open(REQUEST)
         while peers.paths.is_open("peer"):
@@ -51,9 +52,9 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
         yield peers
 
 
-async def test_a_peer_that_works_again_gives_what_the_registry_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> None:
     async with scripted(GOOD) as server, closed(server.url) as peers:
-        monkeypatch.setattr(paths, "RECHECK_S_MIN", 0.0)
+        peers.paths._paths["peer"].probed_at -= 600  # the next probe is due, and has not started
         content = await LastResort(Registry(UnavailableError("away")), peers).open(REQUEST)
         assert (content.origin, await read_all(content.body, 1000)) == ("peer", DATA)
 

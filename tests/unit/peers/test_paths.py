@@ -9,18 +9,8 @@ from dataclasses import dataclass
 import pytest
 
 from mirror.errors import UnavailableError
-from mirror.peers.paths import (
-    ALIKE,
-    CHECK,
-    COMPARE_AGAIN_S,
-    FORGET_S,
-    KNOCK_BYTES,
-    LATE_S_MAX,
-    LATE_S_MIN,
-    RECHECK_S_MAX,
-    STALLED_S,
-    Paths,
-)
+from mirror.peers.health import FAILURES_IN_A_ROW, TIMING
+from mirror.peers.paths import KNOCK_BYTES, Paths
 from mirror.peers.sample import SAMPLE_BYTES
 from tests.simulated_time import run
 
@@ -88,7 +78,7 @@ class Wires:
 def test_a_peer_that_does_not_answer_costs_time_once() -> None:
     async def scene() -> None:
         wires = Wires("dead")
-        assert await wires.time_to_fail("dead") <= (1 + CHECK) * LATE_S_MIN + ROUND_TRIP_S
+        assert await wires.time_to_fail("dead") <= (1 + TIMING.probe_factor) * TIMING.late_s_min + ROUND_TRIP_S
         assert await wires.time_to_fail("dead") == 0
         assert wires.requests["dead"] == 1
         assert not wires.paths.is_open("dead")
@@ -101,7 +91,7 @@ def test_all_requests_that_wait_for_a_peer_end_when_one_finds_out() -> None:
     async def scene() -> None:
         wires = Wires("dead")
         first = asyncio.create_task(wires.time_to_fail("dead"))
-        await asyncio.sleep(LATE_S_MIN)
+        await asyncio.sleep(TIMING.late_s_min)
         later = [asyncio.create_task(wires.time_to_fail("dead")) for _ in range(5)]
         assert await first > max(await asyncio.gather(*later))
         assert wires.samples["dead"] == 2, "one check for all, and the second chance that nobody waits for"
@@ -114,7 +104,7 @@ def test_a_peer_that_was_too_busy_for_one_check_is_asked_again_in_a_moment() -> 
     async def scene() -> None:
         wires = Wires("busy")
         failing = asyncio.create_task(wires.time_to_fail("busy"))
-        await asyncio.sleep(2 * LATE_S_MIN)
+        await asyncio.sleep(2 * TIMING.late_s_min)
         wires.silent.clear()
         await failing
         await asyncio.sleep(10 * ROUND_TRIP_S)
@@ -154,7 +144,7 @@ def test_a_peer_that_is_slow_with_one_answer_is_waited_for() -> None:
 def test_late_is_what_takes_much_longer_than_other_answers() -> None:
     async def scene() -> None:
         paths = Wires().paths
-        assert paths.late_s == LATE_S_MIN
+        assert paths.late_s == TIMING.late_s_min
         for took_s in [0.1] * 10:
             async with paths.waiting("far", tuple):
                 await asyncio.sleep(took_s)
@@ -162,7 +152,7 @@ def test_late_is_what_takes_much_longer_than_other_answers() -> None:
         for took_s in [5.0] * 10:
             async with paths.waiting("far", tuple):
                 await asyncio.sleep(took_s)
-        assert paths.late_s == LATE_S_MAX
+        assert paths.late_s == TIMING.late_s_max
 
     run(scene())
 
@@ -173,10 +163,10 @@ def test_a_path_opens_again_by_itself() -> None:
         await wires.time_to_fail("dead")
         await asyncio.sleep(600)
         checks = wires.samples["dead"]
-        assert 600 / RECHECK_S_MAX / 2 < checks < 600 / RECHECK_S_MAX + 10
+        assert 600 / TIMING.reprobe_s_max / 2 < checks < 600 / TIMING.reprobe_s_max + 10
         assert wires.paths.is_dead("dead")
         wires.silent.clear()
-        await asyncio.sleep(2 * RECHECK_S_MAX)
+        await asyncio.sleep(2 * TIMING.reprobe_s_max)
         await wires.ask("dead")
         assert wires.paths.closed() == {}
 
@@ -212,7 +202,7 @@ def test_paths_to_others_that_have_the_same_are_checked_together() -> None:
         wires = Wires("a", "b", "c")
         with pytest.raises(UnavailableError):
             await wires.ask("a", "b", "c", "d")
-        await asyncio.sleep(2 * LATE_S_MIN)
+        await asyncio.sleep(2 * TIMING.late_s_min)
         assert set(wires.paths.closed()) == {"a", "b", "c"}
         assert wires.requests == {"a": 1}
         await wires.paths.aclose()
@@ -222,13 +212,13 @@ def test_paths_to_others_that_have_the_same_are_checked_together() -> None:
 
 def test_after_several_dead_ends_a_path_is_checked_before_it_is_used() -> None:
     async def scene() -> None:
-        dead = [f"dead{number}" for number in range(ALIKE)]
+        dead = [f"dead{number}" for number in range(FAILURES_IN_A_ROW)]
         wires = Wires(*dead, "next")
         for name in dead:
             await wires.time_to_fail(name)
         assert not wires.paths.is_open("next")
         assert not wires.paths.is_open("good")
-        await asyncio.sleep(CHECK * LATE_S_MIN + ROUND_TRIP_S)
+        await asyncio.sleep(TIMING.probe_factor * TIMING.late_s_min + ROUND_TRIP_S)
         assert wires.paths.is_open("good")
         assert not wires.paths.is_open("next")
         assert not wires.requests["next"]
@@ -264,7 +254,7 @@ def test_a_path_that_carries_next_to_nothing_is_closed_for_all_until_it_does_bet
         await asyncio.sleep(60)
         assert set(wires.paths.closed()) == {"slow"}
         wires.rates["slow"] = 10e6
-        await asyncio.sleep(RECHECK_S_MAX + 1)
+        await asyncio.sleep(TIMING.reprobe_s_max + 1)
         assert not wires.paths.closed()
 
     run(scene())
@@ -282,7 +272,7 @@ def test_a_path_that_is_no_slower_than_others_stays_open(rates: dict[str, float]
         for _ in range(3):
             body = wires.give("one")
             body.rate = body_rate
-            await asyncio.sleep(COMPARE_AGAIN_S / 4)
+            await asyncio.sleep(TIMING.recompare_s / 4)
             assert body.cut_after_s is None
         assert not wires.paths.closed()
         assert wires.samples["one"] == 1
@@ -299,7 +289,7 @@ def test_an_answer_that_stands_still_breaks_off_when_its_path_does_not_work() ->
             body.size = body.came + 1
             body.rate = 0.0
         wires.silent.add("gone")
-        await asyncio.sleep(2 * STALLED_S + CHECK * LATE_S_MIN)
+        await asyncio.sleep(2 * TIMING.stall_s + TIMING.probe_factor * TIMING.late_s_min)
         assert cut_off.cut_after_s is not None
         await asyncio.sleep(60)
         assert waiting.cut_after_s is None
@@ -337,7 +327,7 @@ def test_names_that_are_used_no_more_are_forgotten() -> None:
         for number in range(100):
             await wires.ask(f"gone{number}")
             wires.paths.look([f"gone{number}"])
-        await asyncio.sleep(FORGET_S + 1)
+        await asyncio.sleep(TIMING.forget_s + 1)
         wires.paths.look(["last"])
         assert list(wires.paths._paths) == ["last"]
         assert not wires.paths._waits

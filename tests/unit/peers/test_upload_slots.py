@@ -377,3 +377,22 @@ def test_names_of_any_kind_come_through_a_header() -> None:
     assert write_names(names).isascii()
     assert "\n" not in write_names(names)
     assert read_names(None, 8) == read_names("", 8) == ()
+
+
+async def test_the_first_reader_of_a_blob_that_is_still_downloading_takes_no_slot() -> None:
+    store, metrics = Slow(), Metrics()
+    around = Surroundings(lambda _: [], lambda _: [], lambda _: True, lambda: False, holds=lambda each: each == DIGEST)
+    app = UploadSlots(create_registry(store, metrics.face("peer")), metrics.face("peer"), 1, around)
+    downloading = [Digest.of(b"%d" % number) for number in range(upload_slots.ANSWERS_MAX + 1)]
+    async with serving(app) as url, aiohttp.ClientSession() as session:
+
+        async def get(digest, reader):
+            return await session.get(blob(url).replace(str(DIGEST), str(digest)), headers={READER_HEADER: reader})
+
+        answers = [await get(digest, "ann") for digest in [*downloading, DIGEST]]
+        assert {answer.status for answer in answers} == {200}
+        assert app.load.uploads == 1
+        assert (await get(downloading[0], "bob")).status == 503, "a second reader needs a slot"
+        store.may_end.set()
+        assert {await answer.read() for answer in answers} == {DATA}
+    assert (app.load.uploads, app._forwards) == (0, set())

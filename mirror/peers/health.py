@@ -1,0 +1,244 @@
+"""One verdict on each peer: up, slow or down. Pure: evidence comes in by method calls, and time is an argument.
+
+- *Up*: there is no evidence against the peer.
+- *Slow*: a download from it failed or was too slow in the last `avoid_s`, or it does not answer as a coordinator. It
+  is asked last.
+- *Down*: a probe failed, or took far longer than another peer's. Until a probe succeeds, it is asked only if nothing
+  else works.
+
+`mirror.peers.paths` sends the probes, `mirror.herd.claims` reports coordinators and `mirror.peers.ranking` downloads.
+
+An agent that gets little CPU reads its answers late, and the other nodes of a busy pool are usually just as late. So
+every deadline for a peer grows with the recent lag of this agent's own event loop (`allowance_s`). The idea is the
+local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final
+
+NEVER: Final = float("-inf")
+FAILURES_IN_A_ROW: Final = 3
+"""When so many peers went down and none has answered since, the cause is probably not theirs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """The durations by which a peer is judged. Longer ones make a dead end cost more; shorter ones blame busy peers."""
+
+    lag_poll_s: float = 0.05
+    """How often the event loop's lag is measured while something waits for a peer."""
+    lag_s_min: float = 0.02
+    """A timer may be this late on an idle agent. Only the rest counts as lag."""
+    lag_memory_s: float = 10.0
+    lag_factor: float = 4.0
+    allowance_s_max: float = 10.0
+    """Deadlines grow by `lag_factor` times the lag of the last `lag_memory_s`, up to this limit. It has to stay below
+    the time after which a request goes to the registry anyway (15 s)."""
+
+    late_factor: float = 4.0
+    late_s_min: float = 0.2
+    late_s_max: float = 1.0
+    """A peer is probed when its response takes `late_factor` times the 90th percentile, within these bounds."""
+    probe_factor: float = 2.0
+    """The first probe may take so many times as long as a late response: a peer that is busy for a moment passes it."""
+    round_trips: float = 12.0
+    round_trips_s_max: float = 2.0
+    """A probe gets `round_trips` times its connection's handshake on top, up to this limit. Behind a full link it needs
+    several slow round trips, while a peer that hangs or loses large packets connects at once."""
+    probe_s_max: float = 5.0
+    """The limit for later probes. It exceeds the limits for connecting and answering, so the log says which failed."""
+    reprobe_s_min: float = 1.0
+    reprobe_s_max: float = 30.0
+    """The pause between probes of a peer that is down doubles from the first to the second."""
+
+    stall_s: float = 1.0
+    """A download that received nothing for so long has its peer probed."""
+    trickle_s: float = 0.25
+    """A download that received less than a rate sample (64 KiB) in this time has its peer compared with another one."""
+    slower_factor: float = 16.0
+    sample_s_min: float = 0.5
+    sample_s_max: float = 2.0
+    """The sample may take `slower_factor` times as long as the other peer's, within these bounds (130 and 32 kB/s)."""
+    recompare_s: float = 10.0
+    """How long a peer that passed is not compared again: the reader is slow, or the peer is busy."""
+    needed_s: float = 60.0
+    """How long a peer may trickle without going down, once a request had no other source."""
+
+    answer_s: float = 0.5
+    """How long a coordinator may take before the next in rank is asked. It is late after a fifth to a half of that."""
+    busy_answer_s: float = 1.5
+    """The same when no coordinator answered in `answer_s`, or the blob is large: giving up costs a second copy."""
+    reask_s: float = 5.0
+    """How often a silent coordinator is asked whether it answers again."""
+
+    avoid_s: float = 10.0
+    avoid_corrupt_s: float = 300.0
+    """How long a peer is slow after a failed download, and after one with wrong bytes."""
+    forget_s: float = 60.0
+    """How often expired evidence is dropped. Where nodes come and go, names are not used again."""
+
+
+TIMING: Final = Timing()
+
+
+class Verdict(Enum):
+    """What this agent thinks of a peer."""
+
+    UP = "up"
+    SLOW = "slow"
+    DOWN = "down"
+
+
+@dataclass(slots=True)
+class _Down:
+    reason: str
+    since: float
+    trickles: bool
+    failures: int
+
+
+class Health:
+    """The evidence about each peer, by name, and about this agent's own lag."""
+
+    def __init__(self, timing: Timing = TIMING) -> None:
+        self.timing = timing
+        self._lags: deque[tuple[float, float]] = deque()  # when, and how many seconds
+        self._down: dict[str, _Down] = {}
+        self._silent_since: dict[str, float] = {}
+        self._avoided: dict[str, tuple[float, str]] = {}  # until when, and why
+        self._needed_until: dict[str, float] = {}
+        self._down_in_a_row = 0
+        self._swept_at = NEVER
+
+    def verdict(self, name: str, now: float) -> Verdict:
+        """The verdict on a peer."""
+        if name in self._down:
+            return Verdict.DOWN
+        return Verdict.SLOW if name in self._silent_since or self.avoided(name, now)[0] else Verdict.UP
+
+    # This agent's own lag.
+
+    def lagged(self, late_s: float, now: float) -> None:
+        """A timer of this agent fired `late_s` late."""
+        if late_s > self.timing.lag_s_min:
+            self._lags.append((now, late_s - self.timing.lag_s_min))
+        while self._lags and self._lags[0][0] <= now - self.timing.lag_memory_s:
+            self._lags.popleft()
+
+    def allowance_s(self, now: float) -> float:
+        """How much to add to a deadline for a peer. It is 0 on an agent that keeps up."""
+        lag_s = sum(seconds for at, seconds in self._lags if at > now - self.timing.lag_memory_s)
+        return min(self.timing.lag_factor * lag_s, self.timing.allowance_s_max)
+
+    def is_lagging(self, now: float) -> bool:
+        """Whether this agent lags so much that the rates it measures say nothing about its peers."""
+        return self.allowance_s(now) >= self.timing.allowance_s_max / 2
+
+    # Probes.
+
+    def probe_passed(self, name: str) -> None:
+        """The peer is not down."""
+        self._down.pop(name, None)
+        self.responded()
+
+    def probe_failed(self, name: str, reason: str, began_at: float, *, counts: bool = True) -> None:
+        """A probe got no answer. One that repeats another at once is no further evidence, and never `counts`."""
+        before = self._down.get(name)
+        self._down_in_a_row += before is None
+        self._go_down(name, reason, began_at, trickles=False, failures=int(counts or before is None))
+
+    def probe_trickled(self, name: str, reason: str, began_at: float, now: float) -> None:
+        """A sample took longer than `sample_s`. That is still good enough from a peer that is `needed`."""
+        if self.is_needed(name, now):
+            self.probe_passed(name)
+        else:
+            self._go_down(name, reason, began_at, trickles=True, failures=1)
+
+    def sample_s(self, other_s: float) -> float:
+        """How long a sample may take when another peer's took `other_s`.
+
+        A rate alone says little: this node's link may be full, or the whole network slow. That affects both samples.
+        """
+        return min(max(self.timing.slower_factor * other_s, self.timing.sample_s_min), self.timing.sample_s_max)
+
+    def responded(self) -> None:
+        """Some peer answered a request, so this node's own network works."""
+        self._down_in_a_row = 0
+
+    def needed(self, name: str, now: float) -> None:
+        """A request has no other source, so a trickle from this peer is better than nothing."""
+        self._sweep(now)
+        self._needed_until[name] = now + self.timing.needed_s
+        if self.trickles(name):
+            self.probe_passed(name)
+
+    def is_needed(self, name: str, now: float) -> bool:
+        """Whether a recent request had no other source."""
+        return now < self._needed_until.get(name, NEVER)
+
+    def down(self) -> dict[str, str]:
+        """The peers that are down, each with the reason."""
+        return {name: down.reason for name, down in self._down.items()}
+
+    def reason(self, name: str) -> str:
+        """Why a peer is down; "" if it is not."""
+        return self._down[name].reason if name in self._down else ""
+
+    def down_s(self, name: str, now: float) -> float:
+        """How long a peer has been down; 0 if it is not."""
+        return now - self._down[name].since if name in self._down else 0.0
+
+    def trickles(self, name: str) -> bool:
+        """Whether a peer is down only because it sends next to nothing."""
+        return name in self._down and self._down[name].trickles
+
+    def stays_down(self, name: str) -> bool:
+        """Whether a later probe failed too. The first can fail because the peer is busy for a moment."""
+        return name in self._down and self._down[name].failures > 1
+
+    @property
+    def distrusts_all(self) -> bool:
+        """Whether so many peers went down in a row that any other has to pass a probe before it is asked."""
+        return self._down_in_a_row >= FAILURES_IN_A_ROW
+
+    # Coordinators.
+
+    def unanswered(self, name: str, since: float) -> None:
+        """The peer has not answered as a coordinator since that time."""
+        self._silent_since[name] = min(self._silent_since.get(name, since), since)
+
+    def answers_again(self, name: str) -> None:
+        """The peer answered as a coordinator, or has left the cluster."""
+        self._silent_since.pop(name, None)
+
+    def silent_s(self, name: str, now: float) -> float:
+        """How long a peer has not answered as a coordinator; 0 if it answers."""
+        return now - self._silent_since.get(name, now)
+
+    # Downloads.
+
+    def download_failed(self, name: str, reason: str, now: float, *, corrupt: bool = False) -> None:
+        """A download from the peer was refused, broke off, was abandoned as too slow, or was `corrupt`."""
+        self._sweep(now)
+        until = now + (self.timing.avoid_corrupt_s if corrupt else self.timing.avoid_s)
+        if until >= self._avoided.get(name, (NEVER, ""))[0]:
+            self._avoided[name] = until, reason
+
+    def avoided(self, name: str, now: float) -> tuple[float, str]:
+        """For how many more seconds a failed download counts against the peer, and why it failed."""
+        until, reason = self._avoided.get(name, (NEVER, ""))
+        return (until - now, reason) if until > now else (0.0, "")
+
+    def _go_down(self, name: str, reason: str, began_at: float, *, trickles: bool, failures: int) -> None:
+        before = self._down.get(name) or _Down("", began_at, trickles, 0)
+        self._down[name] = _Down(reason, before.since, trickles, before.failures + failures)
+
+    def _sweep(self, now: float) -> None:
+        if now - self._swept_at >= self.timing.forget_s:
+            self._swept_at = now
+            self._avoided = {name: avoided for name, avoided in self._avoided.items() if avoided[0] > now}
+            self._needed_until = {name: until for name, until in self._needed_until.items() if until > now}
