@@ -1,5 +1,11 @@
-# Azure Kubernetes Service. The paths are the defaults, config_path is set, and layers are kept: nothing to change but
-# on node pools with a temporary disk for containers, where containerd's root is another (set containerd.contentDir; a
-# pod that waits for its mount tells that it is wrong).
+# Azure Kubernetes Service. The defaults fit: config_path is set, and containerd keeps its layers.
+#
+# Node pools with `kubeletDiskType: Temporary` store images on another disk. The default directory exists there too, so
+# the pod starts but has nothing to share (`skvaller doctor` reports it). Install a separate release for those pools with
+#
+#     containerd:
+#       contentDir: /mnt/aks/containers/io.containerd.content.v1.content
+#
+# Artifact Streaming (overlaybd) downloads layers by itself, so they bypass the mirror.
 # https://github.com/Azure/AgentBaker/blob/dev/aks-node-controller/parser/templates/containerd_no_GPU.toml.gtpl
 {}

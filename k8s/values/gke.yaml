@@ -1,7 +1,7 @@
-# Google Kubernetes Engine (Standard, Linux nodes). Its containerd does not read certs.d: config_path is not set, and
-# its own mirror of Docker Hub stands in the way of setting it. So the hosts.toml files are left to GKE: name the agent in
-# the runtime configuration file of the cluster or node pool (`gcloud container node-pools update POOL
-# --containerd-config-from-file=FILE`), once for each registry, 25 at most:
+# Google Kubernetes Engine 1.34.1-gke.2980000 or later (Standard, Linux nodes). containerd does not read certs.d there,
+# and GKE's own Docker Hub mirror prevents setting config_path, so the chart does not write hosts.toml files. List the
+# agent in the runtime configuration of the cluster or node pool (`gcloud container node-pools update POOL
+# --containerd-config-from-file=FILE`), once for each registry and at most 25 times:
 #
 #     registryHosts:
 #       - server: docker.io
@@ -10,10 +10,17 @@
 #             capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
 #             dialTimeout: 1s
 #
-# `server` is a host's name alone; `host` may have a scheme and a port. GKE makes the nodes anew with it. The mirror stays
-# named when the chart is uninstalled; containerd then goes to the registry, as whenever no agent answers. This has been
-# put together from GKE's documents and not been tried.
+# `server` is a bare host name; `host` may have a scheme and a port. The setting applies to new nodes. GKE recreates
+# existing ones only with auto-upgrade on, in a maintenance window. The entry stays when the chart is uninstalled;
+# containerd then falls back to the registry.
+#
+# GKE's containerd is reported to discard layers after unpacking them. pinBytesMax keeps the newest and uses that much
+# disk; set it to a quarter of the nodes' disk. Image streaming downloads layers by itself, so they bypass the mirror.
+#
+# These values come from GKE's documentation and that report, and have not been run there.
 # https://cloud.google.com/kubernetes-engine/docs/how-to/customize-containerd-configuration
 # https://cloud.google.com/kubernetes-engine/docs/reference/rest/v1/ContainerdConfig
 hosts:
   enabled: false
+containerd:
+  pinBytesMax: 5Gi

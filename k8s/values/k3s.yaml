@@ -1,8 +1,10 @@
-# K3s, whose containerd lies below /var/lib/rancher/k3s (another --data-dir: change it here too).
+# K3s, whose containerd lives in /var/lib/rancher/k3s. If you use another --data-dir, change the paths here too.
 #
-# K3s sets config_path since its releases of early 2024. At each of its starts it writes the directories of the
-# registries that are in registries.yaml anew; `hosts` puts the mirror into them again within intervalSeconds.
-# Its own mirror, --embedded-registry, has to be off: both would answer for the same registries.
+# K3s sets config_path since its releases of early 2024. At each start it rewrites the directories of the registries in
+# registries.yaml; the `hosts` container adds the mirror again within intervalSeconds.
+#
+# Turn off K3s's own mirror (--embedded-registry): both would answer for the same registries. With
+# --disable-default-registry-endpoint the agent, like containerd, asks only the endpoints in registries.yaml.
 # https://docs.k3s.io/installation/private-registry
 containerd:
   socket: /run/k3s/containerd/containerd.sock

@@ -1,4 +1,4 @@
-# kind. Its nodes' containerd discards layers once they are unpacked; pinBytesMax keeps what arrives while an agent runs.
+# kind. containerd discards layers after unpacking them; pinBytesMax keeps the newest.
 #
 # Node images whose containerd does not set config_path need it in the cluster's configuration:
 #

@@ -1,5 +1,5 @@
-# OpenShift, whose nodes run CRI-O. The agents keep the images that pass through them (layoutBytesMax), since they cannot
-# read CRI-O's storage. CRI-O is led to a port of the agent for each registry, by objects of the cluster:
+# OpenShift, whose nodes run CRI-O. The agents cannot read CRI-O's storage, so they keep their own copy of the images
+# that pass through them (layoutBytesMax). Point CRI-O at one agent port for each registry:
 #
 #     apiVersion: config.openshift.io/v1
 #     kind: ImageTagMirrorSet
@@ -8,16 +8,24 @@
 #       imageTagMirrors:
 #         - {source: docker.io, mirrors: ["127.0.0.1:29996"]}
 #
-# and an ImageDigestMirrorSet with the same list as imageDigestMirrors. The port speaks plain HTTP, so 127.0.0.1:29996 has
-# to be among spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift writes all of this to
-# its nodes one after another. CRI-O goes to the registry when no agent answers.
+# Add an ImageDigestMirrorSet with the same list as imageDigestMirrors. The port uses plain HTTP, so also add
+# 127.0.0.1:29996 to spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift applies this
+# to one node after another. CRI-O falls back to the registry when no agent answers.
 #
-# This has been put together from OpenShift's documents and not been tried.
+# OpenShift's firewall rules close the default ports between nodes and open 9000-9999. Its own services do not use the
+# four ports below (https://github.com/openshift/enhancements/blob/master/dev-guide/host-port-registry.md).
+#
+# These values come from OpenShift's documentation and have not been run there.
 # https://docs.redhat.com/en/documentation/openshift_container_platform/4.18/html/images/image-configuration
 hosts:
   enabled: false
 containerd:
   enabled: false
+ports:
+  peer: 9991
+  publish: 9992
+  router: 9993
+  metrics: 9994
 registryPorts: [docker.io=29996]
 securityContextConstraints: privileged
 seLinuxOptions:

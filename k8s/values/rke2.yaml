@@ -1,5 +1,5 @@
-# RKE2, whose containerd lies below /var/lib/rancher/rke2 (another data-dir: change it here too). What values/k3s.yaml
-# says of certs.d holds here too.
+# RKE2, whose containerd lives in /var/lib/rancher/rke2. If you use another data-dir, change the paths here too. The
+# notes in k3s.yaml apply as well.
 #
 # On hosts that enforce SELinux, add seLinuxOptions: {type: spc_t}.
 # https://docs.rke2.io/reference/cli_tools https://docs.rke2.io/install/private_registry

@@ -1,5 +1,8 @@
-# Talos Linux. Its config_path is /etc/cri/conf.d/hosts, and its containerd discards layers once they are unpacked;
-# the other way than pinBytesMax is a machine configuration with discard_unpacked_layers = false.
+# Talos Linux. Its config_path is /etc/cri/conf.d/hosts. Talos resets that directory whenever its registry settings
+# change; the `hosts` container adds the mirror again within intervalSeconds.
+#
+# containerd discards layers after unpacking them, so pinBytesMax keeps the newest. Alternatively, set
+# discard_unpacked_layers = false in the machine configuration.
 #
 # Talos enforces the "baseline" pod security standard, which forbids the host's network and paths:
 #
@@ -10,3 +13,4 @@ containerd:
   pinBytesMax: 20Gi
 hosts:
   certsDir: /etc/cri/conf.d/hosts
+  intervalSeconds: 60
