@@ -37,6 +37,25 @@ jobs:
           init-shell: none
       - run: bash .ci/run
 
+  arm64:
+    name: unit and integration tests on arm64, for which an image is published
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    container:
+      image: docker.io/library/debian:bookworm
+      options: --privileged
+    steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git nodejs python3-venv
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: bash .ci/install
+      - run: python3 -m venv .venv && .venv/bin/pip install tox
+      - run: .venv/bin/tox -e unit,integration
+
   python:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
