@@ -1,0 +1,174 @@
+"""Has containerd unpack layers from its content store, and records images, with the calls that its own pull makes.
+
+containerd extracts each layer itself, so the result is the snapshot that a pull would make. A later pull skips every
+layer that is already a snapshot. Source: containerd, core/unpack/unpacker.go.
+
+It loads gRPC, so agents import it when they need it. Every failure is an `UnavailableError`.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+import grpc
+import grpc.aio
+from google.protobuf.empty_pb2 import Empty
+
+from mirror.error_words import in_words
+from mirror.errors import UnavailableError
+from mirror.stores.containerd.api import leases_pb2, types_pb2
+from mirror.stores.containerd.api import unpacking_pb2 as api
+from mirror.stores.containerd.api.introspection_pb2 import PluginsRequest, PluginsResponse
+from mirror.stores.containerd.client import LEASE_HEADER, MESSAGE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Mapping, Sequence
+
+    from google.protobuf.message import Message
+
+    from mirror.oci import Descriptor, Digest
+
+Reply = TypeVar("Reply", bound="Message")
+
+PODS: Final = "k8s.io"
+"""The namespace of the CRI plugin."""
+DEFAULT_SNAPSHOTTER: Final = "overlayfs"
+"""What ctr, nerdctl and Docker use unless they are told otherwise."""
+ANSWER_S_MAX: Final = 120.0
+"""For every call but the extraction itself. A commit measures all files of its snapshot."""
+
+_SNAPSHOTTER_TYPE: Final = "io.containerd.snapshotter.v1"
+_EXISTS: Final = grpc.StatusCode.ALREADY_EXISTS
+
+
+class Snapshotter(NamedTuple):
+    """A snapshotter's name, and its directory as containerd sees it, if containerd reports one."""
+
+    name: str
+    directory: Path | None
+
+
+class Layer(NamedTuple):
+    """A layer in the content store. `diff_id` is the digest of its tar, and `chain_id` names its snapshot."""
+
+    descriptor: Descriptor
+    diff_id: str
+    chain_id: str
+
+
+class Unpacker:
+    """One connection to a namespace of a containerd. Made by `connect`."""
+
+    def __init__(self, channel: grpc.aio.Channel, namespace: str) -> None:
+        self._channel = channel
+        self._namespace = namespace
+
+    async def default_snapshotter(self) -> Snapshotter:
+        """The snapshotter that pulls in this namespace use. Others may be installed without being used."""
+        request = PluginsRequest(filters=[f"type=={_SNAPSHOTTER_TYPE}"])
+        plugins = await self._call("introspection.v1.Introspection/Plugins", request, PluginsResponse)
+        roots = {each.id: Path(each.exports["root"]) for each in plugins.plugins if each.exports.get("root")}
+        if self._namespace != PODS:
+            return Snapshotter(DEFAULT_SNAPSHOTTER, roots.get(DEFAULT_SNAPSHOTTER))
+        # containerd 2 no longer shows the name in the CRI's status, but the kubelet's image file system is the
+        # default snapshotter's directory in every version.
+        disks = await self._call("/runtime.v1.ImageService/ImageFsInfo", Empty(), api.ImageFsInfoResponse)
+        if not disks.image_filesystems:
+            raise UnavailableError("containerd reports no image file system")
+        directory = Path(disks.image_filesystems[0].fs_id.mountpoint)
+        named = (name for name, root in roots.items() if root == directory)
+        return Snapshotter(next(named, directory.name.removeprefix(f"{_SNAPSHOTTER_TYPE}.")), directory)
+
+    async def containers(self) -> Sequence[api.ContainerRecords.Container]:
+        """The containers, each with the name of its image and the snapshotter of its runtime handler."""
+        return (await self._call("containers.v1.Containers/List", Empty(), api.ContainerRecords)).containers
+
+    async def unpack(self, snapshotter: str, layers: Sequence[Layer], lease: str) -> None:
+        """Make a snapshot of each layer, from the lowest up; `lease` holds them, also those that existed before.
+
+        If this is cancelled, the finished layers stay.
+        """
+        parent = ""
+        for layer in layers:
+            await self._unpack_layer(snapshotter, layer, parent, lease)
+            parent = layer.chain_id
+
+    async def _unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
+        key, labels = f"extract-skvaller {layer.chain_id}", {"containerd.io/snapshot.ref": layer.chain_id}
+        remove = api.RemoveRequest(snapshotter=snapshotter, key=key)  # what a cancelled attempt left
+        await self._call("snapshots.v1.Snapshots/Remove", remove, Empty, fine=grpc.StatusCode.NOT_FOUND)
+        prepare = api.PrepareRequest(snapshotter=snapshotter, key=key, parent=parent, labels=labels)
+        prepared = await self._call("snapshots.v1.Snapshots/Prepare", prepare, api.PrepareResponse, lease, fine=_EXISTS)
+        if not prepared.mounts:
+            return
+        apply = api.ApplyRequest(diff=_descriptor(layer.descriptor), mounts=prepared.mounts)
+        applied = await self._call("diff.v1.Diff/Apply", apply, api.ApplyResponse, lease, timeout_s=None)
+        if applied.applied.digest != layer.diff_id:  # or an image could plant its files under another image's name
+            raise UnavailableError(f"layer {layer.descriptor.digest} does not match the image's configuration")
+        commit = api.CommitRequest(snapshotter=snapshotter, name=layer.chain_id, key=key, labels=labels)
+        await self._call("snapshots.v1.Snapshots/Commit", commit, Empty, lease, fine=_EXISTS)
+
+    async def refer(self, digest: Digest, references: Mapping[str, str]) -> None:
+        """Make garbage collection keep other things as long as it keeps an object.
+
+        The keys are like `content.l.0` or `snapshot.overlayfs`, and the values are digests or chain IDs.
+        """
+        request = api.UpdateContentRequest()
+        request.info.digest = str(digest)
+        for name, target in references.items():
+            request.info.labels[f"containerd.io/gc.ref.{name}"] = target
+            request.update_mask.paths.append(f"labels.containerd.io/gc.ref.{name}")
+        await self._call("content.v1.Content/Update", request, Empty)
+
+    async def create_image(self, name: str, root: Descriptor) -> None:
+        """Create an image record. An existing record of that name stays as it is."""
+        request = api.CreateImageRequest(image=api.CreateImageRequest.Image(name=name, target=_descriptor(root)))
+        await self._call("images.v1.Images/Create", request, Empty, fine=_EXISTS)
+
+    async def copy_lease(self, source: str, target: str) -> None:
+        """Make one lease hold the content and snapshots that another one holds."""
+        request = leases_pb2.ListResourcesRequest(id=source)
+        held = await self._call("leases.v1.Leases/ListResources", request, leases_pb2.ListResourcesResponse)
+        for resource in held.resources:
+            if resource.type.startswith(("content", "snapshots")):
+                add = leases_pb2.AddResourceRequest(id=target, resource=resource)
+                await self._call("leases.v1.Leases/AddResource", add, Empty)
+
+    async def _call(
+        self,
+        method: str,
+        request: Message,
+        answer: type[Reply],
+        lease: str = "",
+        *,
+        fine: grpc.StatusCode | None = None,
+        timeout_s: float | None = ANSWER_S_MAX,
+    ) -> Reply:
+        """The answer to a call; an empty one if the call fails with the status that is `fine`."""
+        call = self._channel.unary_unary(
+            method if method.startswith("/") else f"/containerd.services.{method}",
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=answer.FromString,
+        )
+        metadata = [("containerd-namespace", self._namespace), *([(LEASE_HEADER, lease)] if lease else [])]
+        try:
+            reply: Reply = await call(request, metadata=tuple(metadata), timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is fine:
+                return answer()
+            raise UnavailableError(f"containerd failed at {method.rpartition('.')[2]}: {in_words(error)}") from error
+        return reply
+
+
+@asynccontextmanager
+async def connect(socket: Path, namespace: str) -> AsyncGenerator[Unpacker]:
+    """A connection to the containerd that listens at `socket`. The first call shows whether one does."""
+    options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX), ("grpc.use_local_subchannel_pool", 1)]
+    async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
+        yield Unpacker(channel, namespace)
+
+
+def _descriptor(descriptor: Descriptor) -> types_pb2.Descriptor:
+    return types_pb2.Descriptor(media_type=descriptor.media_type, digest=str(descriptor.digest), size=descriptor.size)
