@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.commands import Commands, complain
 from mirror.commands.secret_option import add_secret_option, make_proof
 from mirror.commands.tables import printable, size_text, table_lines
-from mirror.local_api.client import AgentError, add_agent_option, ask_agent, control_agent
+from mirror.local_api.client import AgentError, NoAgentError, add_agent_option, ask_agent, control_agent
 from mirror.settings.installed import secret_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 INTERVAL_S: Final = 0.5
+RESTART_S_MAX: Final = 60.0
+"""How long --wait waits for an agent that restarts, and for it to find the other nodes again."""
 _UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
 ENDED: Final = ("done", "failed", "late")
 
@@ -27,24 +29,24 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     prefetch = commands.add_parser(
         "prefetch",
-        help="have nodes fetch images before a pod needs them",
-        description="Tell the nodes to fetch images: one copy comes from the registry, the rest from each other. What "
-        "is there already costs nothing, and pods go first. Without images, show what is being fetched. Exit code: 0 "
-        "done (or, without --wait, begun), 1 a node failed or was late.",
+        help="fetch images onto nodes before a pod needs them",
+        description="Tell nodes to fetch and unpack images. One copy comes from the registry and the rest from other "
+        "nodes. Nodes skip images that they have, and pods take precedence. Without images, show what is being "
+        "fetched. Exit code: 0 if all nodes are done (without --wait: started), 1 if a node failed or was late.",
     )
     prefetch.add_argument("images", nargs="*", metavar="IMAGE", help="such as nginx:1.27 or quay.io/team/app:v2")
     prefetch.add_argument(
-        "--nodes", default="all", metavar="NAME,...", help="only these nodes, or zone=ZONE for those of a zone"
+        "--nodes", default="all", metavar="NAME,...", help="only these nodes, or zone=ZONE for the nodes of a zone"
     )
     prefetch.add_argument(
-        "--parallelism", default="100%", metavar="NUMBER", help="nodes that work at a time, such as 5 or 10%% [all]"
+        "--parallelism", default="100%", metavar="NUMBER", help="nodes that fetch at a time, such as 5 or 10%% [all]"
     )
     prefetch.add_argument(
-        "--timeout", type=_seconds, default=900, metavar="TIME", help="when a node is late: 90s, 15m, 2h [15m]"
+        "--timeout", type=_seconds, default=900, metavar="TIME", help="when a node counts as late: 90s, 15m, 2h [15m]"
     )
-    prefetch.add_argument("--wait", action="store_true", help="return when all nodes have ended")
-    prefetch.add_argument("--json", action="store_true", help="print what the agent answered")
-    add_secret_option(prefetch, "which this takes [default: the agent's own, if it can be read]")
+    prefetch.add_argument("--wait", action="store_true", help="wait until every node is done, has failed or is late")
+    prefetch.add_argument("--json", action="store_true", help="print the agent's answer as JSON")
+    add_secret_option(prefetch, "which this command requires [default: the agent's own, if it is readable]")
     add_agent_option(prefetch)
     prefetch.set_defaults(run=_run)
 
@@ -64,7 +66,7 @@ def _run(options: argparse.Namespace) -> int:
             return 0
         rollout = control_agent(options.agent, "prefetch", _proof(options), **_query(options))
         if options.wait:
-            rollout = _wait(options.agent, rollout, quiet=options.json)
+            rollout = _wait(options, rollout)
     except AgentError as error:
         complain(error)
         return 1
@@ -95,11 +97,12 @@ def _proof(options: argparse.Namespace) -> Callable[[str, str], Mapping[str, str
         return None  # the agent says whether it takes one
 
 
-def _wait(agent: str, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:
+def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any]:
     """Follow it to its end, with a progress bar on a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
+    quiet, until = options.json, time.monotonic() + options.timeout
     console = Console(file=sys.stderr, highlight=False)
     columns = (TextColumn("{task.description}"), BarColumn())
     with Progress(*columns, console=console, disable=quiet or not console.is_terminal, transient=True) as progress:
@@ -109,11 +112,35 @@ def _wait(agent: str, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]
             if rollout["ended"]:
                 return rollout
             time.sleep(INTERVAL_S)
-            known = ask_agent(agent, "prefetch", rollouts="")["rollouts"]
-            found = [each for each in known if each["started_at"] == rollout["started_at"]]
-            if not found:
-                raise AgentError("the agent restarted. The nodes go on: `skvaller prefetch` shows how far they are")
-            rollout = found[0]
+            rollout = _follow(options, rollout, until)
+
+
+def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) -> dict[str, Any]:
+    """The present state of a rollout. An agent that has restarted has forgotten it, and is given the command again."""
+    patience = min(until, time.monotonic() + RESTART_S_MAX)
+    nodes = {node["name"] for node in rollout["nodes"]}
+    while True:
+        is_over = time.monotonic() >= patience
+        try:
+            for each in ask_agent(options.agent, "prefetch", rollouts="")["rollouts"]:
+                if each["started_at"] == rollout["started_at"]:
+                    return _with_lost(each, rollout)
+            node = ask_agent(options.agent, "node")
+            if is_over or nodes <= {node["name"], *(member["name"] for member in node["members"])}:
+                query = _query(options) | {"timeout_s": f"{max(1.0, until - time.monotonic()):.0f}"}
+                return _with_lost(control_agent(options.agent, "prefetch", _proof(options), **query), rollout)
+        except NoAgentError:
+            if is_over:
+                raise
+        time.sleep(INTERVAL_S)
+
+
+def _with_lost(rollout: dict[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the nodes that a restarted agent has not found again, so that they do not count as done."""
+    found = {node["name"] for node in rollout["nodes"]}
+    lost = [node for node in before["nodes"] if node["name"] not in found]
+    late = {"state": "late", "reason": "it has left the cluster"}
+    return rollout | {"nodes": rollout["nodes"] + [node if node["state"] in ENDED else node | late for node in lost]}
 
 
 def share(nodes: Sequence[Mapping[str, Any]]) -> float:

@@ -23,10 +23,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     untaint = commands.add_parser(
         "untaint",
-        help="take a start-up taint off this node once its agent answers",
-        description="Wait until the agent of this node answers, and remove a taint from the node, so that pods whose "
-        "images should come through the mirror start no sooner. It runs in a pod whose service account may get and "
-        "patch nodes, tries until that is done, and does nothing when the node has no such taint.",
+        help="remove a startup taint from this node once its agent answers",
+        description="Wait until this node's agent answers, then remove a taint from the node, so that no pod starts "
+        "before it can pull through the mirror. Run it in a pod whose service account may get and patch nodes. It "
+        "retries until it succeeds, and does nothing if the node has no such taint.",
     )
     untaint.add_argument("--node", required=True, help="the name of this node")
     untaint.add_argument("--taint", required=True, metavar="KEY", help="the key of the taint, whatever its effect")
@@ -39,8 +39,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     untaint.add_argument(
         "--prefetched",
         action="store_true",
-        help="wait also until the node has the images that most others use (`prefetch_join_percent`), for "
-        "`prefetch_join_timeout_s` at most",
+        help="also wait until the node has the images that most others use (`prefetch_join_percent`), but no longer "
+        "than `prefetch_join_timeout_s`",
     )
     untaint.set_defaults(run=_run)
 
@@ -70,7 +70,7 @@ async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Calla
         except ApiError as error:
             if str(error) != said:
                 said = str(error)
-                complain(f"{error}; tried again every {TURN_S:.0f} s")
+                complain(f"{error}; retrying every {TURN_S:.0f} s")
         await asyncio.sleep(TURN_S)
 
 
