@@ -134,7 +134,7 @@ if TYPE_CHECKING:
     from mirror.content.source import Source
     from mirror.doctor.own_problems import OwnProblems
     from mirror.oci import Reference, Repository
-    from mirror.prefetch.pullers import Puller
+    from mirror.prefetch.pullers import Puller, Stager
     from mirror.push.service import PushService
     from mirror.settings.settings import Settings
     from mirror.stores import Store
@@ -548,6 +548,7 @@ def create_automatic(agent: Agent, sources: Sources) -> Automatic:
         public=public_images(agent, sources),
         layers=Layers(sources.admission, time.monotonic),
         settings=lambda: agent.live.settings,
+        guessed=lambda result: agent.metrics.rollout_guesses.labels(result).inc(),
     )
 
 
@@ -556,13 +557,30 @@ def create_prefetching(
 ) -> list[Callable[[], Coroutine[Any, Any, None]]]:
     """What has this node's runtime fetch images before a pod needs them."""
     settings, store, wishes = agent.settings, agent.store, sources.wishes
-    client = OwnClient(url_of(settings.client_address, settings.client_port), sources.upstream.token)
+    url, following = url_of(settings.client_address, settings.client_port), automatic.following
+    client = OwnClient(url, sources.upstream.token)
+    sources.pods.named = following.pulls
+
+    async def open_stager() -> Stager:
+        patient = OwnClient(url, sources.upstream.token, following.await_holder)
+        if settings.store != CONTAINERD:
+            return LayoutPuller(patient, store, settings.layout_dir, partial(meaning, agent))
+        staging = await in_thread_or_here(import_module, "mirror.prefetch.staging")
+        namespace = settings.prefetch_namespace
+        stager: Stager = staging.RuntimeStager(
+            settings.containerd_socket, settings.containerd_content_dir, patient, namespace, automatic.is_needed
+        )
+        return stager
 
     async def open_puller() -> Puller:
         if settings.store == CONTAINERD:
             runtimes = await in_thread_or_here(import_module, "mirror.prefetch.runtime_puller")
             puller: Puller = runtimes.RuntimePuller(
-                settings.containerd_socket, settings.containerd_content_dir, client, sources.pods.runtime_pulls
+                settings.containerd_socket,
+                settings.containerd_content_dir,
+                client,
+                sources.pods.runtime_pulls,
+                settings.prefetch_namespace,
             )
             return puller
         return LayoutPuller(client, store, settings.layout_dir, partial(meaning, agent))
@@ -578,6 +596,8 @@ def create_prefetching(
         lambda: agent.policy().mirroring,
         agent.metrics.prefetching(wishes.open),
         sources.transfers.end_unread,
+        open_stager,
+        public_images(agent, sources).check_rules,
     )
     tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [
         Worker(wishes, open_puller, around).run,
@@ -586,7 +606,8 @@ def create_prefetching(
         automatic.run,
     ]
     if settings.store == CONTAINERD:
-        tasks.append(ImagesInUse(settings.containerd_socket, automatic.used, agent.metrics.container_started).run)
+        started = agent.metrics.container_started
+        tasks.append(ImagesInUse(settings.containerd_socket, automatic.used, started, settings.prefetch_namespace).run)
     return tasks
 
 

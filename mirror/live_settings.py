@@ -44,6 +44,7 @@ RELOADED: Final = frozenset(
         "prefetch_images",
         "prefetch_disk_percent_max",
         "prefetch_auth_file",
+        "prefetch_rollouts",
         "prefetch_join_percent",
         "prefetch_copies",
     }

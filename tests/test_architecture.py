@@ -44,6 +44,8 @@ PURE = (
     "mirror/peers/mac.py",
     "mirror/peers/ranking.py",
     "mirror/prefetch/copies.py",
+    "mirror/prefetch/detection.py",
+    "mirror/prefetch/guesses.py",
     "mirror/prefetch/joining.py",
     "mirror/prefetch/wish.py",
     "mirror/push/catalog.py",

@@ -192,6 +192,9 @@ prefetch:
   # A Secret of type kubernetes.io/dockerconfigjson in the release's namespace, for private images. Every pod of a node may
   # use a private image that was fetched this way, also without a pull secret (docs/prefetch.md).
   pullSecret: ""
+  # Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch and
+  # unpack it, so that later pods do not wait. Either true, or a list of repositories such as [quay.io/team/*].
+  rollouts: false
   # A new node fetches the images that so many percent of the other nodes of its zone and architecture use, before
   # startupTaint is taken off it. 0 switches that off; 80 is a good value.
   joinPercent: 0

@@ -14,6 +14,7 @@
 - *protection*: `P<rules>`. Its owner protects these registries: see `mirror.cluster.protection`. All are one group.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of its owner uses the image; without a tag where the
   pod names the digest. All are one group, with the elements in `UseWord`.
+- *update*: begins with `R`. A rollout is under way: see `mirror.cluster.updates`. All are one group.
 
 An agent passes over what begins with another byte, so a new kind of element does not disturb those of earlier releases.
 
@@ -40,6 +41,7 @@ SWITCH_GROUP: Final = b"K"
 SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
 USE_GROUP: Final = b"U"
+UPDATE_GROUP: Final = b"R"
 PUSH_GROUP: Final = b"H"
 """What nodes report about pushed images; see `mirror.push.catalog`."""
 
@@ -285,6 +287,6 @@ def group_of(key: bytes) -> bytes | None:
         return element.group
     if noted := parse_fact(key):
         return noted[0]
-    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, PUSH_GROUP}:
+    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, PUSH_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchElement.parse(key) else None

@@ -9,11 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from mirror.cluster.keys import USE_GROUP, Use, UseWord
+from mirror.oci import parse_image_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from gossip import Member, Node
+    from mirror.oci import Repository
 
 PLATFORM: Final = "platform"
 """The attribute of a member's record that tells which images it runs, such as linux/amd64."""
@@ -62,6 +64,16 @@ class ClusterUses:
             if (use := Use.parse(key)) and (users := self._node.holders(key, MEMBERS_MAX)):
                 found[use] = users
         return found
+
+    def count_users(self, repository: Repository) -> dict[Use, int]:
+        """For each image of a repository, how many other members of this node's platform use it."""
+        name, here = str(repository).encode(), self._node.me.attributes.get(PLATFORM)
+        counts = {}
+        for key in self._node.keys_in_group(USE_GROUP):
+            if name in key and (use := Use.parse(key)) and parse_image_name(use.image)[0] == repository:
+                users = self._node.holders(key, MEMBERS_MAX)
+                counts[use] = sum(each.attributes.get(PLATFORM) == here for each in users)
+        return {use: count for use, count in counts.items() if count}
 
     def who(self, word: UseWord) -> list[Member]:
         """The other visible members that say this."""

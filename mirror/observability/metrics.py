@@ -117,6 +117,11 @@ class Metrics:
         self.prefetches = self._counter("prefetches", "Images that were to be fetched ahead, by result.", "result")
         for result in PREFETCH_RESULTS:
             self.prefetches.labels(result)
+        self.rollout_guesses = self._counter(
+            "rollout_guesses", "Images fetched for a rollout, by whether a pod used them in time.", "result"
+        )
+        for result in ("hit", "late", "miss"):
+            self.rollout_guesses.labels(result)
         self.prefetched_bytes = self._counter("prefetched_bytes", "Bytes of the images that were fetched ahead.")
         self.prefetch_pauses = self._counter("prefetch_pauses", "Times that prefetching gave way to a pod's pull.")
         self.prefetch_waiting = self._gauge("prefetch_waiting", "Images that are being fetched ahead, or wait for it.")

@@ -1,7 +1,7 @@
-"""What an agent fetches unasked: what a new node will need, and copies of images that are on too few nodes.
+"""What an agent fetches unasked: what a new node or a rollout will need, and images with too few copies.
 
 The decisions are in `mirror.prefetch.joining` and `mirror.prefetch.copies`. Here the cluster is looked at, and what is
-decided becomes a wish. The worker asks the registry whether it gives the image to anyone, and fetches no other.
+decided becomes a prefetch job. `mirror.prefetch.following` does the same for rollouts.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from mirror.cluster.uses import PLATFORM
 from mirror.errors import NotFoundError
 from mirror.oci import parse_image_name
 from mirror.prefetch.copies import Copies
-from mirror.prefetch.joining import NEW_S, Hearing, alike, most_used
+from mirror.prefetch.following import Following
+from mirror.prefetch.joining import NEW_S, Hearing, alike, most_used, usual_digests
 from mirror.prefetch.wish import Source, State, Wish
 from mirror.ticks import to_tick
 
@@ -43,7 +44,7 @@ JOIN_IMAGES_MAX: Final = 100
 
 
 class Automatic:
-    """Adds wishes for as long as the agent runs."""
+    """Adds prefetch jobs for as long as the agent runs. `guessed` counts the outcomes of following rollouts."""
 
     def __init__(
         self,
@@ -55,6 +56,7 @@ class Automatic:
         layers: Layers,
         settings: Callable[[], Settings],
         clock: Callable[[], float] = time.monotonic,
+        guessed: Callable[[str], None] = lambda _result: None,
     ) -> None:
         self._node = node
         self._uses = uses
@@ -68,6 +70,16 @@ class Automatic:
         self._joined_at: float | None = None
         self._copies = Copies(node, uses)
         self._keeps_layers = True
+        self._needed: set[str] = set()
+        self.following = Following(
+            node,
+            uses,
+            wishes,
+            repositories=lambda: settings().prefetch_rollouts,
+            check_rules=public.check_rules,
+            count=guessed,
+            clock=clock,
+        )
 
     @property
     def joined(self) -> bool:
@@ -78,18 +90,21 @@ class Automatic:
         """These images are in use here now."""
         self._in_use = uses
         self._tell()
+        self.following.used(uses)
+
+    def is_needed(self, image: str) -> bool | None:
+        """Whether to keep a staged image (True), release it (False) or let it expire (None)."""
+        return image in self._needed or self.following.is_needed(image)
 
     async def run(self) -> NoReturn:
-        """Want what is to be wanted, until cancelled."""
-        telling = asyncio.create_task(self._keep_telling())
-        try:
+        """Add jobs, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_telling())
+            tasks.create_task(self.following.run())
             await self._join()
             while True:
                 await self._make_copies()
                 await asyncio.sleep(COPIES_S)
-        finally:
-            telling.cancel()
-            await asyncio.wait([telling])
 
     async def _keep_telling(self) -> NoReturn:
         while True:
@@ -104,7 +119,7 @@ class Automatic:
         """
         settings = self._settings()
         words = []
-        if settings.prefetch_join_percent or settings.prefetch_copies:
+        if settings.prefetch_join_percent or settings.prefetch_copies or settings.prefetch_rollouts:
             words.append(UseWord.WANTED)
         if settings.prefetch_copies and self._keeps_layers:
             words.append(UseWord.COPIES)
@@ -137,10 +152,12 @@ class Automatic:
             )
         )
         among = alike(self._node.me, self._uses.who(UseWord.TOLD), self._uses.who(UseWord.NEW))
-        images = list(filter(self._may_be_public, most_used(self._uses.used(), among, percent)))[:JOIN_IMAGES_MAX]
+        used = self._uses.used()
+        images = list(filter(self._is_allowed, most_used(used, among, percent)))[:JOIN_IMAGES_MAX]
+        digests = usual_digests(used, among)
         log.info("most nodes use %d images: those that are missing here are fetched", len(images))
         for image in images:
-            await _until(partial(self._wishes.add, Wish(image, Source.JOIN)))
+            await _until(partial(self._wishes.add, Wish(image, Source.JOIN, digests[image])))
         await _until(lambda: self._wishes.is_settled(Source.JOIN))
 
     async def _make_copies(self) -> None:
@@ -149,17 +166,19 @@ class Automatic:
         if copies:
             here = self._node.me.attributes.get(PLATFORM)
             for use, users in self._uses.used().items():
-                if self._may_be_public(use.image) and any(each.attributes.get(PLATFORM) == here for each in users):
+                if self._is_allowed(use.image) and any(each.attributes.get(PLATFORM) == here for each in users):
                     images.setdefault(use.digest, use.image)
-            own = {use.digest: use.image for use in self._in_use or () if self._may_be_public(use.image)}
+            own = {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
             self._keeps_layers = self._copies.keeps_layers(await self._objects(own))
         now = self._clock()
         names: dict[str, Digest] = {}
+        pinned = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
         if self._keeps_layers:
             for digest in self._copies.look(await self._objects(images), copies, now):
                 if digest is not None:
-                    names[f"{parse_image_name(images[digest])[0]}@{digest}"] = digest
+                    names[pinned[digest]] = digest
                 await asyncio.sleep(0)
+        self._needed = {pinned[digest] for digest in self._copies.needed if digest in pinned}
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
@@ -171,7 +190,7 @@ class Automatic:
         for name in names:
             self._wishes.add(Wish(name, Source.COPIES))
 
-    def _may_be_public(self, image: str) -> bool:
+    def _is_allowed(self, image: str) -> bool:
         try:
             self._public.check_rules(*parse_image_name(image))
         except NotFoundError:

@@ -14,41 +14,71 @@ import hashlib
 from contextlib import aclosing
 from functools import partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
 from mirror.content.manifest import descriptors
-from mirror.oci import MANIFEST_BYTES_MAX, check_json_size
+from mirror.oci import MANIFEST_BYTES_MAX, Descriptor, check_json_size
 from mirror.stores.containerd.client import NewContent
 from mirror.stores.containerd.names import SOURCE_LABEL
+from mirror.stores.containerd.unpacking import Layer
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, Callable, Collection
 
     from mirror.content.manifest import Described
     from mirror.oci import Digest, Reference
-    from mirror.prefetch.own_client import OwnConnection
+    from mirror.prefetch.own_client import Manifest, OwnConnection
     from mirror.stores.containerd.client import Containerd
 
 HASH: Final = "sha256"
 """containerd tells by this one what it has got. Objects named by another are left to its own pull."""
 
-WHOLE: Final = frozenset({"aufs", "blockfile", "btrfs", "devmapper", "erofs", "native", "overlayfs", "zfs"})
-"""containerd's own snapshotters. Others (stargz, nydus, SOCI) fetch little of a layer before it is read."""
+WHOLE: Final = frozenset(
+    {"aufs", "blockfile", "btrfs", "devmapper", "erofs", "fuse-overlayfs", "native", "overlayfs", "zfs"}
+)
+"""Snapshotters that unpack whole layers. Others (stargz, nydus, SOCI) fetch little of a layer before it is read."""
 
 
-async def put_layers(containerd: Containerd, namespace: str, lease: str, agent: OwnConnection, name: Reference) -> None:
-    """Fetch what containerd lacks of an image. Objects that others write just then are passed over.
+class StoredImage(NamedTuple):
+    """An image in the content store: its manifests from the root down, and what the last one lists."""
 
-    Nothing is fetched where a snapshotter is installed that may do without whole layers.
+    manifests: list[Manifest]
+    listed: list[Described]
+    config: bytes
+
+    def layers(self) -> list[Layer]:
+        """The layers, ready for unpacking. Raises ValueError for an artifact that is no container image."""
+        blobs, diffs = [each for each in self.listed if each.role == "layer"], _diff_ids(self.config or b"{}")
+        if not blobs or len(blobs) != len(diffs):
+            raise ValueError("it is not a container image")
+        described = [Descriptor(str(each.descriptor.get("mediaType")), each.digest, each.size) for each in blobs]
+        return list(map(Layer, described, diffs, chain_ids(self.config)))
+
+
+async def put_layers(
+    containerd: Containerd,
+    namespace: str,
+    lease: str,
+    agent: OwnConnection,
+    name: Reference,
+    *,
+    snapshotters: Collection[str] | None = None,
+) -> StoredImage | None:
+    """Fetch what containerd lacks of an image. Objects that others write just then are skipped.
+
+    `snapshotters` are those that will unpack it, by default all that are installed. If one of them may do without whole
+    layers, nothing is fetched and the result is None.
 
     Raises `mirror.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for a manifest
     that makes no sense.
     """
-    snapshotters = await containerd.snapshotters()
-    if not WHOLE.issuperset(snapshotters):
-        return
+    # Where containerd deletes layers that it has unpacked, it does not fetch them again for another image.
+    skipped = max if snapshotters is None else min
+    snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
+    if not snapshotters or not WHOLE.issuperset(snapshotters):
+        return None
     labels = {f"{SOURCE_LABEL}{agent.repository.registry}": agent.repository.name}
 
     async def put(role: str, digest: Digest, size: int | None, read: Callable[[int], AsyncGenerator[bytes]]) -> None:
@@ -60,14 +90,14 @@ async def put_layers(containerd: Containerd, namespace: str, lease: str, agent: 
         await put(manifest.role, manifest.digest, len(manifest.data), partial(_from, manifest.data))
     listed = descriptors(manifests[-1].data)
     layers = [each for each in listed if each.role == "layer"]
+    data = b""
     for config in listed:
         if config.role == "config" and 0 < (config.size or 0) <= MANIFEST_BYTES_MAX:
             data = b"".join([chunk async for chunk in agent.read(config.digest)])
             await put(config.role, config.digest, config.size, partial(_from, data))
-            # Where containerd deletes layers that it has unpacked, it does not fetch them again for another image.
             chain = chain_ids(data)
             unpacked = [await containerd.unpacked(namespace, each, chain) for each in snapshotters]
-            layers = layers[max(unpacked, default=0) :]
+            layers = layers[skipped(unpacked) :]
     reading, open_ = asyncio.Lock(), asyncio.Semaphore(2)
 
     async def read(digest: Digest, start: int) -> AsyncGenerator[bytes]:
@@ -85,6 +115,7 @@ async def put_layers(containerd: Containerd, namespace: str, lease: str, agent: 
                 group.create_task(put_layer(layer))
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
+    return StoredImage(manifests, listed, data)
 
 
 def chain_ids(config: bytes) -> list[str]:
@@ -92,12 +123,14 @@ def chain_ids(config: bytes) -> list[str]:
 
     Source: OCI image-spec 1.1, config.md, "Layer ChainID".
     """
+    return list(accumulate(_diff_ids(config), lambda below, layer: _sha256(f"{below} {layer}")))
+
+
+def _diff_ids(config: bytes) -> list[str]:
     document = orjson.loads(check_json_size(config))
     rootfs = document.get("rootfs") if isinstance(document, dict) else None
     layers = rootfs.get("diff_ids") if isinstance(rootfs, dict) else None
-    if not isinstance(layers, list):
-        return []
-    return list(accumulate(map(str, layers), lambda below, layer: _sha256(f"{below} {layer}")))
+    return list(map(str, layers)) if isinstance(layers, list) else []
 
 
 def _sha256(text: str) -> str:

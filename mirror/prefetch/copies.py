@@ -47,6 +47,8 @@ class Copies:
         self._shortages = Shortages()
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
+        self.needed: set[Digest] = set()
+        """The images on this node of which the others have too few copies, as of the last look."""
 
     def look(
         self, images: Mapping[Digest, Collection[Digest]], copies: int, now: float
@@ -60,7 +62,10 @@ class Copies:
         self._shortages.keep({content_key(image) for image in images})
         members = (self._node.me, *self._uses.who(UseWord.COPIES))
         takers = [Place(each.name, each.zone) for each in members if self._is_alike(each)]
+        self.needed = set()
         for image, objects in images.items():
+            if image in self._here and self._is_short(self._holders(objects, max(MANY, 2 * copies)), copies):
+                self.needed.add(image)
             here = not objects or image in self._here or now < self._not_before.get(image, now)
             yield image if not here and self._is_turn(image, objects, copies, takers, now) else None
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing, suppress
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
@@ -21,13 +22,14 @@ from mirror.oci import Digest, InvalidReferenceError, image_name
 from mirror.stores.containerd.connection import connect
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from pathlib import Path
     from typing import NoReturn
 
     from mirror.stores.containerd.api.images_pb2 import Image
     from mirror.stores.containerd.client import Containerd
     from mirror.stores.containerd.cri import Container, Cri
+    from mirror.stores.containerd.unpacking import Unpacker
 
 NAMESPACE: Final = "k8s.io"
 """Where the CRI plugin has everything."""
@@ -44,10 +46,19 @@ RETRY_S_MAX: Final = 300.0
 class ImagesInUse:
     """Looks when containers come and go. `used` is told all images in use each time.
 
-    `started` is told of each new container whether its image was here before its pod.
+    `started` is told of each new container whether its image was here before its pod. In another `namespace` than that
+    of pods, containerd's own records of containers count.
     """
 
-    def __init__(self, socket: Path, used: Callable[[frozenset[Use]], None], started: Callable[[bool], None]) -> None:
+    def __init__(
+        self,
+        socket: Path,
+        used: Callable[[frozenset[Use]], None],
+        started: Callable[[bool], None],
+        namespace: str = NAMESPACE,
+    ) -> None:
+        self._namespace = namespace
+        self._known: dict[str, Use] = {}
         self._socket = socket
         self._used = used
         self._started = started
@@ -59,20 +70,25 @@ class ImagesInUse:
         while True:
             with suppress(UnavailableError, ImportError, OSError):  # no file descriptor is left to load it with, say
                 async with connect(self._socket) as containerd:
-                    client = await in_thread_or_here(import_module, "mirror.stores.containerd.cri")
-                    async with client.connect(self._socket) as runtime:
-                        await self._watch(containerd, runtime)
+                    if self._namespace == NAMESPACE:
+                        client = await in_thread_or_here(import_module, "mirror.stores.containerd.cri")
+                        async with client.connect(self._socket) as runtime:
+                            await self._watch(containerd, partial(self._look, containerd, runtime))
+                    else:
+                        client = await in_thread_or_here(import_module, "mirror.stores.containerd.unpacking")
+                        async with client.connect(self._socket, self._namespace) as records:
+                            await self._watch(containerd, partial(self._look_at_records, containerd, records))
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)  # one without the CRI plugin never answers
 
-    async def _watch(self, containerd: Containerd, runtime: Cri) -> None:
+    async def _watch(self, containerd: Containerd, look: Callable[[], Awaitable[None]]) -> None:
         changed = asyncio.Event()
-        events = asyncio.create_task(_note_events(containerd, changed))
+        events = asyncio.create_task(_note_events(containerd, self._namespace, changed))
         events.add_done_callback(lambda _: changed.set())
         try:
             while not events.done():
                 changed.clear()
-                await self._look(containerd, runtime)
+                await look()
                 await asyncio.sleep(LOOK_S_MIN)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(changed.wait(), LOOK_S_MAX)
@@ -91,9 +107,21 @@ class ImagesInUse:
         self._seen = {each.id for each in containers}
         self._used(uses(containers, images))
 
+    async def _look_at_records(self, containerd: Containerd, records: Unpacker) -> None:
+        """A record has only the image's name. It counts as what it meant at first sight: the tag may move later."""
+        roots = {each.name: each.target.digest for each in await containerd.images(self._namespace)}
+        known, self._known = self._known, {}
+        for each in await records.containers():
+            with suppress(InvalidReferenceError, KeyError):
+                self._known[each.id] = known.get(each.id) or Use(
+                    image_name(each.image), Digest.parse(roots[each.image])
+                )
+        self._pause_s = RETRY_S_MIN
+        self._used(frozenset(self._known.values()))
 
-async def _note_events(containerd: Containerd, changed: asyncio.Event) -> None:
-    async with aclosing(containerd.events("containers", [NAMESPACE])) as events:
+
+async def _note_events(containerd: Containerd, namespace: str, changed: asyncio.Event) -> None:
+    async with aclosing(containerd.events("containers", [namespace])) as events:
         async for _ in events:
             changed.set()
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from gossip import Member
     from mirror.cluster.keys import Use
+    from mirror.oci import Digest
 
 ALONE_S: Final = 15.0
 """A node that has met nobody for so long is taken for the first one, which has nothing to fetch."""
@@ -65,3 +66,10 @@ def most_used(used: Mapping[Use, Iterable[Member]], among: Collection[Member], p
         users[use.image] |= names.intersection(each.name for each in members)
     enough = [image for image, who in users.items() if who and 100 * len(who) >= percent * len(names)]
     return sorted(enough, key=lambda image: (-len(users[image]), image))
+
+
+def usual_digests(used: Mapping[Use, Iterable[Member]], among: Collection[Member]) -> dict[str, Digest]:
+    """For each name, the image that most of these members run under it."""
+    names = {each.name for each in among}
+    counts = {use: sum(each.name in names for each in members) for use, members in used.items()}
+    return {use.image: use.digest for use in sorted(counts, key=lambda use: (counts[use], use))}

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.manifest import Described, descriptors
-from mirror.content.platforms import is_for_here
+from mirror.content.platforms import best_first
 from mirror.content.source import Request, read_all
 from mirror.errors import SourceError
 from mirror.oci import MANIFEST_BYTES_MAX, Digest, Kind
@@ -55,7 +55,7 @@ class Layers:
         objects = await self._read(repository, root)
         images = [each for each in objects if each.kind is Kind.MANIFEST]
         if images:
-            found = [each.digest for each in images if is_for_here(each.descriptor)]
+            found = [each.digest for each in best_first(images)]
             if not found:
                 return frozenset()
             root = found[0]

@@ -73,3 +73,7 @@ class LayoutPuller:
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Nothing: what came is content like any other, and goes when it is the least recently used."""
+
+    async def expire(self, *, disk_full: bool) -> bool:
+        """Nothing, for the same reason. The store gives no image a name in the runtime, so it is its own stager."""
+        return False

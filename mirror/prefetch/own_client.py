@@ -45,18 +45,27 @@ class Manifest(NamedTuple):
 
 
 class OwnClient:
-    """Asks the agent at `url`; `get_token` is `mirror.upstream.source.Upstream.token`."""
+    """Asks the agent at `url`; `get_token` is `mirror.upstream.source.Upstream.token`.
 
-    def __init__(self, url: str, get_token: Callable[[str, Challenge, str | None], Awaitable[str]]) -> None:
+    `before` is awaited before each request.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
+        before: Callable[[Request], Awaitable[None]] | None = None,
+    ) -> None:
         self._url = url
         self._get_token = get_token
+        self._before = before
 
     @asynccontextmanager
     async def connect(self, repository: Repository, login: Login | None) -> AsyncGenerator[OwnConnection]:
         """A connection for the objects of one repository."""
         client = Client(AddressGuard(lambda: [self._url]), Proxies(), connect_s=SILENCE_S_MAX, silence_s=SILENCE_S_MAX)
         async with aclosing(client):
-            yield OwnConnection(client, self._url, repository, login, self._get_token)
+            yield OwnConnection(client, self._url, repository, login, self._get_token, before=self._before)
 
 
 class OwnConnection:
@@ -69,7 +78,10 @@ class OwnConnection:
         repository: Repository,
         login: Login | None,
         get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
+        *,
+        before: Callable[[Request], Awaitable[None]] | None = None,
     ) -> None:
+        self._before = before
         self._client = client
         self._url = url
         self.repository = repository
@@ -113,6 +125,8 @@ class OwnConnection:
 
     async def _get(self, method: str, request: Request) -> Response:
         """An answer that has what was asked for."""
+        if self._before:
+            await self._before(request)
         response = await self._ask(method, request)
         if response.status == 401:  # at first, and when a token is too old
             response.close()

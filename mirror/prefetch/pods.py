@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.observability.repeats import OWN_CLIENT as OWN_CLIENT  # noqa: PLC0414 (a released name)
 from mirror.oci import Kind
+from mirror.transfers.early import RUNTIMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from mirror.content.source import Content, Request, Source
     from mirror.content.trace import Observer, ResponseRecord, Step
-    from mirror.oci import Descriptor, Reference, Repository
+    from mirror.oci import Descriptor, Digest, Reference, Repository
 
 QUIET_S: Final = 10.0
 """So long after the last sign of a pull prefetching goes on. Less interrupts it more often during one."""
@@ -54,6 +55,7 @@ class PodPulls:
         self._own_named: set[str] = set()
         self.came = asyncio.Event()
         """A pull for a pod was seen since `begin`."""
+        self.named: Callable[[Repository, Reference, Digest], None] = lambda *_: None
 
     def face(self, then: Observer) -> FacePulls:
         """The observer of one face; it passes on what it hears."""
@@ -92,6 +94,19 @@ class PodPulls:
             yield
         finally:
             self._lookups -= 1
+
+    def resolved(self, request: Request, digest: Digest) -> None:
+        """A client was told what a name means. If the runtime asked for a pod, `named` is called.
+
+        A pod may want the image that is being staged and find all its layers, so that no further request shows.
+        """
+        own = self._own is not None and request.repository == self._own[0]
+        if request.kind is not Kind.MANIFEST or own or not request.user_agent.startswith(RUNTIMES):
+            return
+        self.named(request.repository, request.reference, digest)
+        if self._fetched == (request.repository, digest):
+            self._last_at = self._clock()
+            self.came.set()
 
     def answered(self, answer: ResponseRecord) -> None:
         """A status line goes out."""
@@ -137,7 +152,9 @@ class Lookups:
     async def resolve(self, request: Request) -> Descriptor:
         """As the source does."""
         with self._pulls.looking_up(request):
-            return await self._source.resolve(request)
+            descriptor = await self._source.resolve(request)
+            self._pulls.resolved(request, descriptor.digest)
+            return descriptor
 
     async def open(self, request: Request) -> Content:
         """As the source does."""

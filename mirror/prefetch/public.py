@@ -1,4 +1,4 @@
-"""Finds out whether the registry gives an image to anyone: only such images are fetched without anybody's word.
+"""Finds out whether the registry gives an image to anyone: only such images are pulled without being asked for.
 
 The registry itself is asked, without credentials. What it wants to be asked about (`authorize = "upstream"`) is
 private.
@@ -34,22 +34,19 @@ class PublicImages:
         self._endpoint = endpoint
 
     def check_rules(self, repository: Repository, reference: Reference) -> None:
-        """Return if the operator's rules leave it open whether anyone may have it. Raises `NotFoundError`.
-
-        A registry that agents reach with credentials gives them what others do not get.
-        """
+        """Return if the operator's rules allow fetching an image without being asked to. Raises `NotFoundError`."""
         registry = repository.registry
         if self._policy().is_protected(registry):
             raise NotFoundError(f"{registry} is protected")
         if not self._policy().mirrors(repository, reference):
             raise NotFoundError(f"{repository} is not mirrored")
-        endpoint = self._endpoint(registry)
-        if endpoint.headers or endpoint.client_certificates:
-            raise NotFoundError(f"{registry} is asked with credentials of the operator")
 
     async def check(self, repository: Repository, reference: Reference) -> None:
         """Return if anyone may have it. Raises `mirror.errors.SourceError`."""
         self.check_rules(repository, reference)
+        endpoint = self._endpoint(repository.registry)
+        if endpoint.headers or endpoint.client_certificates:  # it serves the agent what others do not get
+            raise NotFoundError(f"{repository.registry} is asked with credentials of the operator")
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
         try:
             await self._registries.authorize(request)

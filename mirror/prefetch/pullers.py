@@ -38,3 +38,14 @@ class Puller(Protocol):
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Let go of what pulls left that ended halfway, of this agent or an earlier one, but of `wanted` images."""
         ...
+
+
+class Stager(Puller, Protocol):
+    """A puller that *stages* images: it fetches them by digest, and gives them no name in the runtime.
+
+    A pod still has to pull a staged image, with its own credentials, but that pull finds everything in place.
+    """
+
+    async def expire(self, *, disk_full: bool) -> bool:
+        """Release the staged images that are no longer needed, or all if the disk is full. Returns whether any stay."""
+        ...

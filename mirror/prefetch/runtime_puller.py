@@ -1,11 +1,12 @@
 """Puts images into containerd layer by layer, and then has it pull and unpack them, as a kubelet would.
 
 **By tag**, since a kubelet looks for an image under the name that the pod has. The pull finds the layers. It fetches
-what it lacks, and decides whether the image can be had, whatever became of the first step.
+what it lacks, and decides whether the image can be had, whatever became of the first step. Other namespaces than that
+of pods have no such pull: there the agent has the layers unpacked, and creates the image record.
 
-Both hold a *lease* with the image in its name: if they are cancelled, containerd keeps what has come, and the next pull
-goes on there. The lease is deleted when the pull has ended: while it stands, images that a kubelet deletes free
-nothing. If the agent dies, the next one finds the lease; if none comes, it ends by itself.
+All steps hold a *lease* with the image in its name: if they are cancelled, containerd keeps what has come, and the next
+pull resumes there. The lease is deleted when the pull has ended: while it stands, images that a kubelet deletes free
+nothing. If the agent dies, the next one finds the lease; if none comes, it expires.
 
 It loads gRPC, so agents import it when they need it.
 """
@@ -18,25 +19,33 @@ import logging
 import re
 import time
 from datetime import datetime
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
+import orjson
+
+from mirror.content.threads import in_thread
 from mirror.errors import SourceError, without_credentials
-from mirror.oci import parse_image_name
-from mirror.prefetch.containerd_layers import put_layers
+from mirror.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
+from mirror.prefetch.containerd_layers import WHOLE, put_layers
 from mirror.prefetch.pullers import PullFailedError
-from mirror.stores.containerd import cri
+from mirror.prefetch.room import percent_used
+from mirror.stores.containerd import cri, unpacking
 from mirror.stores.containerd.client import EXPIRES_LABEL, connect
 from mirror.stores.containerd.runtime import NoCriError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
+    from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
+    from mirror.prefetch.containerd_layers import StoredImage
     from mirror.prefetch.credentials import Login
     from mirror.prefetch.own_client import OwnClient
     from mirror.stores.containerd.client import Containerd
+    from mirror.stores.containerd.unpacking import Unpacker
 
-NAMESPACE: Final = "k8s.io"
+NAMESPACE: Final = unpacking.PODS
 """That of pods."""
 LEASE: Final = "skvaller-prefetch-"
 """What the names of its leases begin with."""
@@ -45,7 +54,10 @@ LEASE_S: Final = 24 * 3600.0
 PULL_S_MAX: Final = 12 * 3600.0
 """A pull whose lease ends breaks off."""
 REASON_CHARACTERS_MAX: Final = 300
+DIRECTORIES_S: Final = 60.0
+"""How long containerd's answer about its directories is cached."""
 
+_REFERENCE: Final = re.compile(r"(:[^/:@]+)?(@.*)?$")
 _REASONS: Final = (
     (r"no match for platform", "it does not exist for this node's platform"),
     (
@@ -66,7 +78,7 @@ class RuntimePuller:
     """
 
     disk_factor = 3.0
-    """The compressed layer stays beside the unpacked one: 2.7 was measured."""
+    """An estimate. The compressed layer stays beside the unpacked one: 2.7 was measured."""
 
     def __init__(
         self,
@@ -74,21 +86,30 @@ class RuntimePuller:
         content_dir: Path | None,
         client: OwnClient,
         runtime_pulls: Callable[[], None],
+        namespace: str = NAMESPACE,
     ) -> None:
         self._socket = socket
         self._content_dir = content_dir
         self._client = client
         self._runtime_pulls = runtime_pulls
+        self._namespace = namespace
+        self._directories: list[Path] = []
+        self._directories_until = float("-inf")
 
     async def directory(self) -> Path:
-        """containerd's content directory."""
-        if self._content_dir is None:
-            async with connect(self._socket) as containerd:
-                self._content_dir = await containerd.content_directory()
-        return self._content_dir
+        """containerd's content directory or that of its snapshots, whichever is on the fuller disk."""
+        if time.monotonic() > self._directories_until:
+            async with connect(self._socket) as containerd, self._unpacker() as unpacker:
+                content = self._content_dir or await containerd.content_directory()
+                self._directories = [content, (await unpacker.default_snapshotter()).directory or content]
+            self._directories_until = time.monotonic() + DIRECTORIES_S
+        return await in_thread(lambda: max(self._directories, key=percent_used))
 
     async def has(self, image: str) -> bool:
-        """Whether a kubelet finds it."""
+        """Whether a kubelet finds it, or in another namespace ctr."""
+        if self._namespace != NAMESPACE:
+            async with connect(self._socket) as containerd:
+                return any(each.name == image for each in await containerd.images(self._namespace))
         async with cri.connect(self._socket) as runtime:
             try:
                 return await runtime.has(image)
@@ -97,36 +118,84 @@ class RuntimePuller:
 
     async def pull(self, image: str, login: Login | None) -> None:
         """Pull an image under its lease."""
-        async with connect(self._socket) as containerd, cri.connect(self._socket) as runtime:
+        async with connect(self._socket) as containerd, self._unpacker() as unpacker:
             lease = lease_name(image)
-            await _renew(containerd, lease, image)
-            await self._put_layers(containerd, lease, image, login)
-            self._runtime_pulls()
-            began_at = time.time()
+            await self._renew(containerd, lease, image)
             try:
-                await runtime.pull(image, (login.username, login.password) if login else None, lease, PULL_S_MAX)
-            except cri.PullError as error:
-                await containerd.delete_lease(NAMESPACE, lease)
-                if "no match for platform" in str(error):
-                    await _delete_name(containerd, image, began_at)
-                raise PullFailedError(reason(str(error), has_login=login is not None)) from error
-            await containerd.delete_lease(NAMESPACE, lease)
+                await self._pull(containerd, unpacker, image, login)
+            except PullFailedError:
+                await containerd.delete_lease(self._namespace, lease, collect=True)
+                raise
+            await containerd.delete_lease(self._namespace, lease)
 
-    async def _put_layers(self, containerd: Containerd, lease: str, image: str, login: Login | None) -> None:
+    async def _pull(self, containerd: Containerd, unpacker: Unpacker, image: str, login: Login | None) -> None:
+        if self._namespace != NAMESPACE:
+            await _record(unpacker, image, await self._fetch(containerd, unpacker, image, login))
+            return
+        try:
+            await self._fetch(containerd, unpacker, image, login, runtime_unpacks=True)
+        except PullFailedError as error:
+            log.debug("%s: the runtime fetches what is missing: %s", image, error)
+        self._runtime_pulls()
+        began_at, credentials = time.time(), (login.username, login.password) if login else None
+        try:
+            async with cri.connect(self._socket) as runtime:
+                await runtime.pull(image, credentials, lease_name(image), PULL_S_MAX)
+        except cri.PullError as error:
+            if "no match for platform" in str(error):
+                await _delete_name(containerd, image, began_at)
+            raise PullFailedError(reason(str(error), has_login=login is not None)) from error
+
+    async def _fetch(
+        self,
+        containerd: Containerd,
+        unpacker: Unpacker,
+        image: str,
+        login: Login | None,
+        *,
+        runtime_unpacks: bool = False,
+    ) -> StoredImage:
+        """Put an image into the content store and unpack it. Raises `PullFailedError`.
+
+        A runtime handler can have a snapshotter of its own, so the image is unpacked for those that the containers of
+        its repository use here. With `runtime_unpacks`, a pull follows that unpacks it for the default snapshotter.
+        """
         repository, reference = parse_image_name(image)
+        default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)
+        containers = [each for each in await unpacker.containers() if each.snapshotter]
+        used = {each.snapshotter for each in containers if _REFERENCE.sub("", each.image) == str(repository)}
+        wanted = WHOLE & (used | {default} if runtime_unpacks or not used else used)
         try:
             async with asyncio.timeout(PULL_S_MAX), self._client.connect(repository, login) as agent:
-                await put_layers(containerd, NAMESPACE, lease, agent, reference)
-        except (SourceError, PullFailedError, ImportError, OSError, ValueError) as error:
-            log.debug("%s: the runtime fetches what is missing: %s", image, error)
+                stored = await put_layers(containerd, self._namespace, lease, agent, reference, snapshotters=wanted)
+            if stored is None:
+                raise PullFailedError("containerd's snapshotter fetches layers by itself")
+            for snapshotter in sorted(wanted - {default} if runtime_unpacks else wanted):
+                layers = stored.layers()
+                await unpacker.unpack(snapshotter, layers, lease)
+                await unpacker.refer(Digest.of(stored.config), {f"snapshot.{snapshotter}": layers[-1].chain_id})
+        except (SourceError, ImportError, OSError, ValueError) as error:
+            raise PullFailedError(without_credentials(str(error))[:REASON_CHARACTERS_MAX]) from error
+        return stored
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
-        """Delete the leases of images that are not `wanted`."""
+        """Delete the leases of images that are not `wanted`, and free the space."""
         async with connect(self._socket) as containerd:
             kept = set(map(lease_name, wanted))
-            for lease in await containerd.leases(NAMESPACE):
+            for lease in await containerd.leases(self._namespace):
                 if lease.startswith(LEASE) and lease not in kept:
-                    await containerd.delete_lease(NAMESPACE, lease)
+                    await containerd.delete_lease(self._namespace, lease, collect=True)
+
+    async def _renew(self, containerd: Containerd, lease: str, image: str) -> None:
+        """Make sure that there is a lease which lasts as long as the longest pull."""
+        now = time.time()
+        old = (await containerd.leases(self._namespace)).get(lease)
+        if old is not None and expiry(old) < now + PULL_S_MAX:
+            await containerd.delete_lease(self._namespace, lease)
+        await containerd.create_passing_lease(self._namespace, lease, {IMAGE_LABEL: image}, now + LEASE_S)
+
+    def _unpacker(self) -> AbstractAsyncContextManager[Unpacker]:
+        return unpacking.connect(self._socket, self._namespace)
 
 
 def lease_name(image: str) -> str:
@@ -142,16 +211,19 @@ def reason(text: str, *, has_login: bool) -> str:
     return without_credentials(text.rpartition('": ')[2] or text)[:REASON_CHARACTERS_MAX]
 
 
-async def _renew(containerd: Containerd, lease: str, image: str) -> None:
-    """Make sure that there is a lease which lasts as long as the longest pull."""
-    now = time.time()
-    old = (await containerd.leases(NAMESPACE)).get(lease)
-    if old is not None and _ends_at(old) < now + PULL_S_MAX:
-        await containerd.delete_lease(NAMESPACE, lease)
-    await containerd.create_passing_lease(NAMESPACE, lease, {IMAGE_LABEL: image}, now + LEASE_S)
+async def _record(unpacker: Unpacker, name: str, stored: StoredImage) -> None:
+    """Create the record of an unpacked image, with the references that keep its parts from garbage collection."""
+    for index, manifest in pairwise(stored.manifests):
+        await unpacker.refer(index.digest, {"content.m.0": str(manifest.digest)})
+    parts = {f"content.l.{number}": str(each.digest) for number, each in enumerate(stored.listed[1:])}
+    await unpacker.refer(stored.manifests[-1].digest, {"content.config": str(stored.listed[0].digest), **parts})
+    root = stored.manifests[0]
+    media_type = orjson.loads(root.data).get("mediaType") or (OCI_INDEX if root.role == "index" else OCI_MANIFEST)
+    await unpacker.create_image(name, Descriptor(str(media_type), root.digest, len(root.data)))
 
 
-def _ends_at(labels: Mapping[str, str]) -> float:
+def expiry(labels: Mapping[str, str]) -> float:
+    """When a lease with these labels expires, in Unix time; 0 if they do not say."""
     try:
         return datetime.fromisoformat(labels[EXPIRES_LABEL]).timestamp()
     except (KeyError, ValueError):

@@ -17,6 +17,8 @@ from mirror.settings.options import IMAGES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from mirror.oci import Digest
+
 WISHES_MAX: Final = 64
 """How many images wait at the same time, without the configured ones."""
 CONFIGURED_MAX: Final = IMAGES_MAX
@@ -30,6 +32,7 @@ class Source(Enum):
     """Who wants an image. The first are served first."""
 
     COMMAND = "command"
+    ROLLOUT = "rollout"
     JOIN = "join"
     CONFIGURED = "configured"
     COPIES = "copies"
@@ -37,7 +40,7 @@ class Source(Enum):
 
 _ORDER: Final = tuple(Source)
 WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
-"""The others take only images that the registry gives to anyone."""
+"""The others pull only public images, and stage the rest."""
 
 
 class State(Enum):
@@ -53,10 +56,14 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """An image, as `mirror.oci.image_name` writes it, and who wants it."""
+    """An image, as `mirror.oci.image_name` writes it, and who wants it.
+
+    `digest` is what other nodes run under its tag. It is staged if the image cannot be pulled.
+    """
 
     image: str
     source: Source
+    digest: Digest | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +85,10 @@ class Status:
     """How long the pull took, once it is done."""
     failures: int = 0
     again_at: float | None = None
-    """When a failed one is tried again."""
+    """When it is tried again, after a failure or while the runtime is away."""
+    digest: Digest | None = None
+    turns: int = 0
+    """How often it was too slow, and let other images go first."""
 
     @property
     def ended(self) -> bool:
@@ -115,16 +125,17 @@ class Wishes:
             again_at = old.again_at
             if old.state is State.FAILED and again_at is None:
                 again_at = old.since + RETRIES_S[0]
-            self._all[wish.image] = replace(old, sources=sources, again_at=again_at)
+            self._all[wish.image] = replace(old, sources=sources, again_at=again_at, digest=wish.digest or old.digest)
         else:
             self._all.pop(wish.image, None)  # to the end of the queue
-            self._all[wish.image] = Status(wish.image, sources, wanted_at=self._clock(), since=self._clock())
+            now = self._clock()
+            self._all[wish.image] = Status(wish.image, sources, wanted_at=now, since=now, digest=wish.digest)
         self._forget()
         self.woken()
         return True
 
     def withdraw(self, wish: Wish) -> None:
-        """This source wants the image no more. A pull that runs goes on."""
+        """This source wants the image no more. A pull that runs goes on until it is interrupted."""
         old = self._all.get(wish.image)
         if old is None or wish.source not in old.sources:
             return
@@ -155,7 +166,7 @@ class Wishes:
         return all(each.ended for each in self._all.values() if source in each.sources)
 
     def next(self) -> Status | None:
-        """What to do now: a command's before others, then the oldest."""
+        """What to do now: a command's before others, then the oldest. Slow images come last."""
         now = self._clock()
         due = [each for each in self._all.values() if _is_due(each, now)]
         return min(due, key=_rank, default=None)
@@ -167,9 +178,17 @@ class Wishes:
 
     # What the worker tells.
 
-    def waits(self, image: str, reason: str) -> None:
-        """It is interrupted, or cannot begin yet."""
-        self._change(image, State.WAITING, reason=reason)
+    def waits(self, image: str, reason: str, again_s: float | None = None) -> None:
+        """It is interrupted, or cannot begin yet. With `again_s`, other images are served for so many seconds."""
+        if (old := self._all.get(image)) and not old.sources:
+            del self._all[image]
+        self._change(image, State.WAITING, reason=reason, again_at=again_s and self._clock() + again_s)
+
+    def yields(self, image: str) -> None:
+        """It is slow, and goes behind the images that have had fewer turns."""
+        if old := self._all.get(image):
+            self._change(image, State.WAITING, turns=old.turns + 1)
+            self.waits(image, "it is slow, so other images go first")
 
     def pulls(self, image: str) -> None:
         """It is being pulled."""
@@ -191,7 +210,7 @@ class Wishes:
             return
         failures = old.failures + 1
         again_at = None
-        if old.sources != {Source.COMMAND}:
+        if old.sources - {Source.COMMAND}:
             again_at = self._clock() + (again_s or RETRIES_S[min(failures, len(RETRIES_S)) - 1])
         self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at)
 
@@ -215,8 +234,8 @@ class Wishes:
 
 
 def _is_due(each: Status, now: float) -> bool:
-    return each.state is State.WAITING or (each.again_at is not None and each.again_at <= now)
+    return each.state is State.WAITING if each.again_at is None else each.again_at <= now
 
 
-def _rank(each: Status) -> tuple[int, float]:
-    return min((_ORDER.index(source) for source in each.sources), default=len(_ORDER)), each.wanted_at
+def _rank(each: Status) -> tuple[int, int, float]:
+    return each.turns, min(map(_ORDER.index, each.sources), default=len(_ORDER)), each.wanted_at

@@ -1,8 +1,13 @@
-"""Fulfils the wishes for images of this node, one at a time, and never at a pod's expense.
+"""Runs the prefetch jobs of this node, one at a time, and never at a pod's expense.
 
-For each image: nothing if it is there. Otherwise the disk must have room, and no pod may be pulling. When one begins
-to, the pull is cancelled at once, and goes on where it was after the pods' pulls. The size is known when the manifest
-has come: an image that would take too much of the disk is not fetched further.
+For each image: nothing if it is there. Otherwise the disk must have free space, and no pod may be pulling. When one
+begins to, the pull is cancelled at once, and resumes after the pods' pulls. An image that would take too much of the
+disk is given up: by an estimate when its manifest has come, or when the disk is seen to fill.
+
+An image is *pulled* if an operator asked for it or if it is public. The rest, and all that is fetched for a rollout, is
+only *staged* (`mirror.prefetch.pullers.Stager`).
+
+No image blocks the queue: one whose download crawls takes turns with the others.
 
 What was fetched and is gone was deleted, by a kubelet most likely. Unless a command asks for it, it is not fetched
 again for `DELETED_S`: a disk that is full, or `imageMaximumGCAge`, would delete it again.
@@ -12,14 +17,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.content.threads import in_thread
 from mirror.errors import SourceError, UnavailableError
-from mirror.oci import parse_image_name
+from mirror.oci import Digest, parse_image_name
 from mirror.prefetch.credentials import find_login
 from mirror.prefetch.pullers import PullFailedError
 from mirror.prefetch.room import percent_used
@@ -28,11 +35,12 @@ from mirror.prefetch.wish import Source
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
     from pathlib import Path
+    from typing import NoReturn
 
-    from mirror.oci import Digest, Reference, Repository
-    from mirror.prefetch.arrivals import Arrivals
+    from mirror.oci import Reference, Repository
+    from mirror.prefetch.arrivals import Arrivals, Arrived
     from mirror.prefetch.pods import PodPulls
-    from mirror.prefetch.pullers import Puller
+    from mirror.prefetch.pullers import Puller, Stager
     from mirror.prefetch.wish import Status, Wishes
 
 START_S: Final = 20.0
@@ -40,10 +48,23 @@ START_S: Final = 20.0
 for (`mirror.prefetch.configured.START_S`), whose pulls go on with it."""
 LOOK_S: Final = 0.5
 """How often the progress of a pull is looked at."""
+DISK_S: Final = 0.1
+"""How often the disks are checked during a pull: the unpacked size of a layer is not known beforehand."""
 AGAIN_S: Final = 5.0
 """The pause when the runtime does not answer."""
 TRIES_MAX: Final = 12
 """So often an image is tried in a row while the runtime does not answer; then it has failed."""
+TURN_S: Final = 10.0
+SLOW_S: Final = 60.0
+"""A download that needs more than `SLOW_S` after a turn lets other images go first. Each of its turns is twice as long
+as the one before."""
+PUBLIC_S_MAX: Final = 3.0
+REGISTRY_AWAY_S: Final = 60.0
+"""A registry that does not say within `PUBLIC_S_MAX` whether an image is public is not asked again for so long."""
+EXPIRE_S: Final = 10.0
+"""How often staged images are checked, while there are any."""
+STAGED_MARGIN_PERCENT: Final = 5
+"""Staged images are released when the disk is so much fuller than the limit: a kubelet cannot delete them."""
 
 LEAVING_S: Final = 1.0
 LEAVING_STEPS: Final = 20
@@ -87,7 +108,8 @@ class Surroundings:
 
     `check_public` raises `mirror.errors.SourceError` for an image that the registry does not give to anyone. Without
     `mirroring` every node would go to the registry by itself. `end_unread` stops the agent from fetching objects of a
-    registry that nobody reads any more.
+    registry that nobody reads any more. Without `open_stager`, only images that can be pulled are fetched.
+    `check_rules` raises `mirror.errors.SourceError` for an image that must not even be staged.
     """
 
     pods: PodPulls
@@ -97,6 +119,8 @@ class Surroundings:
     mirroring: Callable[[], bool]
     observer: Observer
     end_unread: Callable[[str, Collection[Digest]], None]
+    open_stager: Callable[[], Awaitable[Stager]] | None = None
+    check_rules: Callable[[Repository, Reference], None] = lambda _repository, _reference: None
 
 
 class _NoRoomError(Exception):
@@ -105,6 +129,10 @@ class _NoRoomError(Exception):
 
 class _GaveWayError(Exception):
     """A pod pulls."""
+
+
+class _TooSlowError(Exception):
+    """The download crawls, and other images wait."""
 
 
 class _DeletedError(Exception):
@@ -125,7 +153,10 @@ class Worker:
         self._open_puller = open_puller
         self._around = surroundings
         self._woken = asyncio.Event()
-        self._tries = 0
+        self._tries = Counter[str]()
+        self._stager: Stager | None = None
+        self._expire_at = 0.0
+        self._away_until: dict[str, float] = {}
         self._fetched_at: dict[str, float] = {}
         wishes.woken = self._woken.set
 
@@ -137,31 +168,52 @@ class Worker:
         tidy = False
         while True:
             self._woken.clear()
+            await self._expire()
             if status := self._wishes.next():
                 tidy = False
                 await self._try(puller, status)
                 continue
-            if not tidy:
-                tidy = await self._tidy(puller)
-            pauses = [pause for pause in (self._wishes.next_in_s(), None if tidy else AGAIN_S) if pause is not None]
+            tidy = tidy or await self._tidy(puller)
+            pause = min(self._expire_at - time.monotonic(), math.inf if tidy else AGAIN_S)
+            if (again_s := self._wishes.next_in_s()) is not None:
+                pause = min(pause, again_s)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._woken.wait(), min(pauses, default=None))
+                await asyncio.wait_for(self._woken.wait(), None if pause == math.inf else pause)
 
     async def _open(self) -> Puller:
         while True:
             try:
+                self._stager = await self._around.open_stager() if self._around.open_stager else None
                 return await self._open_puller()
             except (ImportError, OSError) as error:  # no file descriptor is left to load it with, say
                 log.warning("nothing can be prefetched now: %s", error)
                 await asyncio.sleep(AGAIN_S)
 
     async def _tidy(self, puller: Puller) -> bool:
-        """Nothing is left to do, so nothing is to be kept for later; whether that could be done."""
+        """Free what unfinished pulls left, unless they will resume. Returns whether that could be done."""
+        waiting = [each for each in self._wishes.all() if not each.ended]
+        wanted = [name for each in waiting for name in (each.image, _by_digest(each)) if name]
         try:
-            await puller.drop_leftovers([])
+            for each in filter(None, (puller, self._stager)):
+                await each.drop_leftovers(wanted)
         except UnavailableError:
             return False
         return True
+
+    async def _expire(self) -> None:
+        """Release staged images that are no longer needed, if it is time to check."""
+        if time.monotonic() < self._expire_at:
+            return
+        self._expire_at = math.inf
+        if self._stager is None:
+            return
+        most = self._around.limits().prefetch_disk_percent_max + STAGED_MARGIN_PERCENT
+        with suppress(UnavailableError):
+            if not await self._stager.expire(disk_full=False):
+                return
+            if await _percent_used(self._stager) >= most:
+                await self._stager.expire(disk_full=True)
+        self._expire_at = time.monotonic() + EXPIRE_S
 
     async def _try(self, puller: Puller, status: Status) -> None:
         """Do what can be done now for an image."""
@@ -171,26 +223,26 @@ class Worker:
         except _GaveWayError:
             self._wishes.waits(image, "a pod pulls an image")
             await self._stop_fetching(image)
+        except _TooSlowError:
+            self._wishes.yields(image)
         except _NoRoomError as error:
             self._fail(image, str(error), "disk")
+            await self._tidy(puller)
         except _DeletedError as error:
             self._fail(image, str(error), "deleted", error.again_s)
         except PullFailedError as error:
             self._fail(image, str(error), "refused")
-        except Exception as error:
-            if not isinstance(error, UnavailableError):
-                # Whatever an image has that was not thought of: it must not end the agent, at each start anew.
-                log.exception("%s cannot be prefetched", image)
-                self._fail(image, f"it failed unexpectedly ({type(error).__name__}): see the agent's log", "refused")
+        except UnavailableError as error:
+            self._tries[image] += 1
+            if self._tries[image] < TRIES_MAX:
+                self._wishes.waits(image, str(error), AGAIN_S)
                 return
-            self._tries += 1
-            if self._tries >= TRIES_MAX:
-                self._fail(image, str(error), "refused")
-            else:
-                self._wishes.waits(image, str(error))
-                await asyncio.sleep(AGAIN_S)
-            return
-        self._tries = 0
+            self._fail(image, str(error), "refused")
+        except Exception as error:
+            # Whatever an image has that was not thought of: it must not end the agent, at each start anew.
+            log.exception("%s cannot be prefetched", image)
+            self._fail(image, f"it failed unexpectedly ({type(error).__name__}): see the agent's log", "refused")
+        del self._tries[image]
 
     async def _stop_fetching(self, image: str) -> None:
         """The agent would go on for some seconds, at the pod's expense: a client that leaves often comes back."""
@@ -209,84 +261,166 @@ class Worker:
     async def _fulfil(self, puller: Puller, status: Status) -> None:
         image, pods = status.image, self._around.pods
         if await puller.has(image):
-            self._wishes.ends(image)
-            self._around.observer.ended("present", 0)
+            self._is_present(image)
             return
         if not self._around.mirroring():
             raise UnavailableError("mirroring is switched off")
         self._check_deleted(status)
-        await self._check_room(puller, 0)
+        self._check_room(await _percent_used(puller), "is")
         if pause := pods.quiet_in_s():
             self._wishes.waits(image, "a pod pulls an image")
             with suppress(TimeoutError):  # a command may come, whose image is there
                 await asyncio.wait_for(self._woken.wait(), pause)
             return
-        repository, reference = parse_image_name(image)
-        limits = self._around.limits()
-        login = None
+        puller, name = await self._choose(puller, status)
+        if puller is self._stager and await puller.has(name):
+            self._is_present(image)
+        elif self._wishes.get(image) and not pods.quiet_in_s():  # either may have changed while it was asking
+            await self._fetch(puller, status, name)
+
+    def _is_present(self, image: str) -> None:
+        self._wishes.ends(image)
+        self._around.observer.ended("present", 0)
+
+    async def _choose(self, puller: Puller, status: Status) -> tuple[Puller, str]:
+        """What fetches an image, and by which name: the puller, or the stager by digest."""
         if status.with_credentials:
-            login = await in_thread(find_login, limits.prefetch_auth_file, repository)
-        else:
-            await self._check_public(repository, reference)
+            return puller, status.image
+        repository, reference = parse_image_name(status.image)
+        pinned = _by_digest(status)
+        try:
+            if self._stager is None or pinned is None:
+                await self._around.check_public(repository, reference)
+                return puller, status.image
+            self._around.check_rules(repository, reference)
+        except UnavailableError:
+            raise
+        except SourceError as error:
+            raise PullFailedError(f"it is not public: {error}") from error
+        if status.sources != {Source.ROLLOUT} and await self._is_public(repository, reference):
+            return puller, status.image
+        return self._stager, pinned
+
+    async def _is_public(self, repository: Repository, reference: Reference) -> bool:
+        """Whether the registry says, and soon, that anyone may pull an image."""
+        now = time.monotonic()
+        self._away_until = {registry: until for registry, until in self._away_until.items() if until > now}
+        if repository.registry in self._away_until:
+            return False
+        try:
+            await asyncio.wait_for(self._around.check_public(repository, reference), PUBLIC_S_MAX)
+        except (UnavailableError, TimeoutError):
+            self._away_until[repository.registry] = now + REGISTRY_AWAY_S
+            return False
+        except SourceError:
+            return False
+        return True
+
+    async def _fetch(self, puller: Puller, status: Status, name: str) -> None:
+        image, pods, staged = status.image, self._around.pods, puller is self._stager
+        repository, reference = parse_image_name(name)
         self._wishes.pulls(image)
         began_at = time.monotonic()
         pods.begin(repository, reference)
-        pull = asyncio.create_task(puller.pull(image, login))
+
+        async def pull() -> None:
+            file = self._around.limits().prefetch_auth_file if status.with_credentials else None
+            await puller.pull(name, await in_thread(find_login, file, repository))
+
+        pulling, guarding = asyncio.create_task(pull()), asyncio.create_task(self._guard_disk(puller))
         try:
-            size = await self._watch(puller, pull, image, repository, reference)
+            size = await self._watch(puller, status, name, pulling, guarding)
         finally:
             pods.end()
-            pull.cancel()
-            await asyncio.gather(pull, return_exceptions=True)
-        self._fetched_at[image] = time.monotonic()
+            pulling.cancel()
+            guarding.cancel()
+            await asyncio.gather(pulling, guarding, return_exceptions=True)
+        if staged:
+            self._expire_at = 0.0
+        else:
+            self._fetched_at[image] = time.monotonic()
         seconds = time.monotonic() - began_at
-        log.info("%s was prefetched in %.1f s", image, seconds)
+        log.info("%s was %s in %.1f s", image, "staged" if staged else "prefetched", seconds)
         self._wishes.ends(image, seconds=seconds)
         self._around.observer.ended("pulled", size)
 
     async def _watch(
-        self, puller: Puller, pull: asyncio.Task[None], image: str, repository: Repository, reference: Reference
+        self, puller: Puller, status: Status, name: str, pull: asyncio.Task[None], guard: asyncio.Task[NoReturn]
     ) -> int:
         """Follow a pull to its end; returns the image's size in bytes. Raises why it is not to go on."""
         came = asyncio.create_task(self._around.pods.came.wait())
-        size = 0
+        turn, size = _Turn(TURN_S * 2**status.turns), 0
         try:
             while not pull.done():
-                await asyncio.wait([pull, came], timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([pull, came, guard], timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
                 if came.done() and not pull.done():
-                    log.info("%s: prefetching gives way to a pod's pull", image)
+                    log.info("%s: prefetching gives way to a pod's pull", status.image)
                     self._around.observer.gave_way()
                     raise _GaveWayError
-                if arrived := await self._around.arrivals.look(repository, reference):
-                    self._wishes.progress(image, *arrived)
+                if guard.done() and not pull.done():
+                    await guard
+                if arrived := await self._around.arrivals.look(*parse_image_name(name)):
+                    self._wishes.progress(status.image, *arrived)
                     if not size and not pull.done():
-                        await self._check_room(puller, int((arrived.total - arrived.done) * puller.disk_factor))
+                        more_bytes = int((arrived.total - arrived.done) * puller.disk_factor)
+                        self._check_room(await _percent_used(puller, more_bytes), "would be")
                     size = arrived.total
+                waiting = self._wishes.next()
+                if turn.crawls(arrived) and waiting and waiting.turns <= status.turns + 1 and not pull.done():
+                    raise _TooSlowError
             await pull
         finally:
             came.cancel()
         return size
 
+    async def _guard_disk(self, puller: Puller) -> NoReturn:
+        """Raise `_NoRoomError` shortly before the disk reaches the limit at the rate at which it fills."""
+        used = await _percent_used(puller)
+        while True:
+            await asyncio.sleep(DISK_S)
+            before, used = used, await _percent_used(puller)
+            self._check_room(used + 2 * max(0.0, used - before), "would be")
+
     def _check_deleted(self, status: Status) -> None:
         now = time.monotonic()
         self._fetched_at = {image: at for image, at in self._fetched_at.items() if at > now - DELETED_S}
-        if status.image in self._fetched_at and status.sources.isdisjoint({Source.COMMAND, Source.JOIN}):
+        if status.image in self._fetched_at and status.sources <= {Source.CONFIGURED, Source.COPIES}:
             raise _DeletedError(now - self._fetched_at[status.image])
 
-    async def _check_room(self, puller: Puller, more_bytes: int) -> None:
+    def _check_room(self, used: float, verb: str) -> None:
         most = self._around.limits().prefetch_disk_percent_max
-        try:
-            used = await in_thread(percent_used, await puller.directory(), more_bytes)
-        except OSError as error:
-            raise UnavailableError(f"the disk cannot be looked at: {error}") from error
         if used >= most:
-            would = "would be" if more_bytes else "is"
-            raise _NoRoomError(f"the disk {would} {used:.0f} % full, and prefetch_disk_percent_max is {most}")
+            raise _NoRoomError(f"the disk {verb} {used:.0f} % full, and prefetch_disk_percent_max is {most}")
 
-    async def _check_public(self, repository: Repository, reference: Reference) -> None:
-        try:
-            await self._around.check_public(repository, reference)
-        except UnavailableError:
-            raise
-        except SourceError as error:
-            raise PullFailedError(f"it is not public: {error}") from error
+
+class _Turn:
+    """One stretch of a download, which may last `seconds` however slow it is."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._began_at = time.monotonic()
+        self._done_before: int | None = None
+
+    def crawls(self, arrived: Arrived | None) -> bool:
+        """Whether the time is up and the end of the download is far. Unpacking cannot resume, so it never crawls."""
+        if arrived and self._done_before is None:
+            self._done_before = arrived.done
+        seconds = time.monotonic() - self._began_at
+        if seconds < self._seconds or arrived is None:
+            return seconds >= self._seconds
+        rate = max(0, arrived.done - (self._done_before or 0)) / seconds
+        return arrived.total - arrived.done > rate * SLOW_S
+
+
+def _by_digest(status: Status) -> str | None:
+    """The name under which an image is staged; None if its digest is not known."""
+    repository, reference = parse_image_name(status.image)
+    digest = reference if isinstance(reference, Digest) else status.digest
+    return f"{repository}@{digest}" if digest else None
+
+
+async def _percent_used(puller: Puller, more_bytes: int = 0) -> float:
+    try:
+        return await in_thread(percent_used, await puller.directory(), more_bytes)
+    except OSError as error:
+        raise UnavailableError(f"the disk cannot be checked: {error}") from error

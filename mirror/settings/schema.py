@@ -60,6 +60,8 @@ def _kind(setting: Field[Any]) -> Mapping[str, Any]:
         return {"type": "object", "additionalProperties": _table()}
     if isinstance(parse, options.Choice):
         return {"enum": list(parse.allowed)}
+    if setting.name == "prefetch_rollouts":
+        return {"anyOf": [{"type": "boolean"}, _TEXT, {"type": "array", "items": _TEXT}]}
     if isinstance(setting.default, tuple):
         return {"anyOf": [_TEXT, {"type": "array", "items": _TEXT}]}
     return _KINDS.get(parse, _TEXT)

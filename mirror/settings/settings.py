@@ -49,6 +49,7 @@ from mirror.settings.registry_table import (
     read_words,
     split_words,
 )
+from mirror.settings.repository_patterns import read_repositories
 from mirror.settings.spelling import question, unread_variables
 from mirror.settings.toml_lines import TOML_ERRORS, line_of, parse_toml
 
@@ -270,6 +271,12 @@ class Settings:
         "The agent checks every 10 minutes that they are present.",
         default=(),
     )
+    prefetch_namespace: str = option(
+        read_text,
+        "The containerd namespace that images are prefetched into: k8s.io for Kubernetes and crictl, default for ctr "
+        "and nerdctl.",
+        default="k8s.io",
+    )
     prefetch_disk_percent_max: int = option(
         read_percent,
         "Prefetching stops at this disk usage, in percent. Stay well below 85, where the kubelet starts to delete "
@@ -283,6 +290,12 @@ class Settings:
         default=None,
     )
 
+    prefetch_rollouts: tuple[str, ...] = option(
+        read_repositories,
+        "Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch "
+        "and unpack it. Either true, or a list of repositories such as quay.io/team/*. Set it on all nodes.",
+        default=(),
+    )
     prefetch_join_percent: int = option(
         read_percent,
         "A new node prefetches the images that at least this percentage of the nodes with its zone and architecture "

@@ -10,6 +10,7 @@ import pytest
 
 from mirror.prefetch.in_use import LOOK_S_MIN
 from tests.integration.agents import ROUTER_PORT, Agent, eventually, start_agents
+from tests.integration.test_prefetch import staged
 from tests.lab import Lab
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lab.registry import Login
@@ -53,6 +54,13 @@ async def test_a_new_node_is_ready_when_it_has_what_most_others_use(lab: Lab) ->
         assert common.name in await new.images()
         assert not {rare.name, secret.name} & (await new.images()).keys()
         assert registry.bytes_sent() < 10_000, "the layers came from the other nodes"
+        assert await staged(new) == [secret.pinned], "a pod has to pull it, but finds it unpacked"
+        await new.remove(common.name)
+        await agent.process.stop()
+        await registry.stop()
+        await agent.start()
+        await eventually(lambda: is_joined(agent), 40)  # less than the worker waits for a runtime that is away
+        assert await staged(new) == sorted([common.pinned, secret.pinned]), "the registry is not needed"
 
 
 @pytest.mark.timeout(300)
@@ -85,7 +93,8 @@ async def test_an_image_that_one_node_uses_gets_a_copy_in_another_zone(lab: Lab)
             await create_container(nodes[0], only, each.name)
 
         async def copied() -> bool:
-            return any(set(image.layers()) <= node.content() for node in nodes[1:])
+            public = any(set(image.layers()) <= node.content() for node in nodes[1:])
+            return public and any([await staged(node) for node in nodes[1:]])
 
         await eventually(copied, 60)
         assert [set(image.layers()) <= node.content() for node in nodes[:2]] == [True, False], (
@@ -93,4 +102,5 @@ async def test_an_image_that_one_node_uses_gets_a_copy_in_another_zone(lab: Lab)
         )
         assert sum(set(image.layers()) <= node.content() for node in nodes[2:]) == 1
         assert registry.bytes_sent() < 10_000
-        assert not any(set(secret.layers()) & node.content() for node in nodes[1:]), "it is private"
+        assert sorted([await staged(node) for node in nodes[2:]]) == [[], [secret.pinned]]
+        assert not any([secret.pinned in await node.images() for node in nodes[1:]]), "it is private"

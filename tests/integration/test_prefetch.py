@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from mirror.prefetch.rollout import TOO_OLD
+from mirror.prefetch.runtime_puller import IMAGE_LABEL
+from mirror.prefetch.staging import STAGED_LEASE
 from mirror.stores.containerd import client, cri
 from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, eventually, start_agents
 from tests.lab import Login
@@ -38,6 +40,13 @@ async def leases(node: Node) -> list[str]:
     """What prefetching holds on a node."""
     async with client.connect(node.socket) as containerd:
         return [lease for lease in await containerd.leases("k8s.io") if lease.startswith(LEASES)]
+
+
+async def staged(node: Node, namespace: str = "k8s.io") -> list[str]:
+    """The images that are staged on a node."""
+    async with client.connect(node.socket) as containerd:
+        found = await containerd.leases(namespace)
+    return sorted(labels[IMAGE_LABEL] for lease, labels in found.items() if lease.startswith(STAGED_LEASE))
 
 
 async def arrived(node: Node, image: str, within_s: float = WITHIN_S) -> None:
@@ -187,6 +196,20 @@ async def test_what_a_dead_agent_left_is_used_by_the_next_one_or_deleted(lab: La
         await eventually(lambda: nothing_left(node), WITHIN_S)
         assert await has(node, image.name) == wanted
         assert registry.bytes_sent() < 1.4 * image.size(), "it went on where it was"
+
+
+async def test_a_command_that_waits_is_carried_out_though_its_agent_restarts(lab: Lab) -> None:
+    registry = await lab.add_registry()
+    (node,) = await lab.add_nodes(1)
+    image = await registry.publish("lib/app:v1", [20_000_000])
+    agent, _ = await started(node, registry)
+    await slow_down(node)
+    waiting = asyncio.create_task(reasons(agent, image.name))
+    await eventually(lambda: halfway(node), WITHIN_S)
+    await agent.process.kill()
+    await agent.start()
+    assert await waiting == ""
+    assert await has(node, image.name)
 
 
 async def test_a_containerd_that_restarts_goes_on_with_the_pull(lab: Lab) -> None:

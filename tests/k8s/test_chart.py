@@ -293,7 +293,7 @@ def test_images_to_prefetch_are_in_the_file_that_is_read_again_and_their_secret_
 ) -> None:
     values = tmp_path / "values.yaml"
     images = ["nginx:1.27", "registry.test:5000/team/app:v2"]
-    prefetch = {"images": images, "diskPercentMax": 60, "pullSecret": "regcred"}
+    prefetch = {"images": images, "diskPercentMax": 60, "pullSecret": "regcred", "rollouts": ["quay.io/team/*"]}
     values.write_text(yaml.safe_dump({"prefetch": prefetch, "config": '[registries."docker.io"]\ntags = "cluster"\n'}))
     rendered = objects("--values", values)
     file = tmp_path / "skvaller.toml"
@@ -301,6 +301,7 @@ def test_images_to_prefetch_are_in_the_file_that_is_read_again_and_their_secret_
     settings = load({}, {}, file)
     assert settings.prefetch_images == ("docker.io/library/nginx:1.27", "registry.test:5000/team/app:v2")
     assert settings.prefetch_disk_percent_max == 60
+    assert settings.prefetch_rollouts == ("quay.io/team/*",)
     assert set(settings.registries) == {"docker.io"}
     pod = rendered["DaemonSet"]["spec"]["template"]["spec"]
     [volume] = [each["secret"] for each in pod["volumes"] if each["name"] == "pull"]

@@ -289,6 +289,13 @@ def prefetching() -> Iterator[TimeSeries]:
         (rate("skvaller_prefetched_bytes_total"), "all nodes"),
     )
     yield lines(
+        "Images fetched for rollouts",
+        "Used by a pod (hit), not ready when the pod came (late), or never used (miss).",
+        "short",
+        (total(f"increase({select('skvaller_rollout_guesses_total')}[$__rate_interval])", "result"), "{{result}}"),
+        stacked=True,
+    )
+    yield lines(
         "New containers whose image was on the node",
         "Before their pod was there, or pulled for it.",
         "short",

@@ -150,6 +150,9 @@
 {{- with .Values.prefetch.images }}
 prefetch_images = {{ toJson . }}
 {{ end }}
+{{- with .Values.prefetch.rollouts }}
+prefetch_rollouts = {{ toJson . }}
+{{ end }}
 {{- if ne (int .Values.prefetch.diskPercentMax) 75 }}
 prefetch_disk_percent_max = {{ int .Values.prefetch.diskPercentMax }}
 {{ end }}

@@ -1,0 +1,162 @@
+"""Follows rollouts: when other nodes move to a new image, this node stages it before its own pod is replaced.
+
+The decisions are in `mirror.prefetch.detection` and `mirror.prefetch.guesses`. Here they meet the cluster, the settings
+and the worker's queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Final
+
+from mirror.cluster.keys import Use, content_key
+from mirror.cluster.updates import ClusterUpdates
+from mirror.errors import NotFoundError
+from mirror.oci import Digest, parse_image_name
+from mirror.prefetch.detection import Detector
+from mirror.prefetch.guesses import Guesses, Outcome
+from mirror.prefetch.wish import Source, State, Wish
+from mirror.ticks import to_tick
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from typing import NoReturn
+
+    from gossip import Node
+    from mirror.cluster.updates import Update
+    from mirror.cluster.uses import ClusterUses
+    from mirror.content.source import Request
+    from mirror.oci import Reference, Repository
+    from mirror.prefetch.guesses import Guess
+    from mirror.prefetch.wish import Wishes
+
+LOOK_S: Final = 0.5
+"""How soon an announced update is noticed."""
+SWITCHED_OFF_S: Final = 2.0
+HOLDER_S_MAX: Final = 60.0
+"""How long a request waits until some node has the object."""
+HOLDER_LOOK_S: Final = 0.05
+
+log = logging.getLogger("mirror.prefetch")
+
+
+class Following:
+    """Announces the updates that this node sees, and adds a prefetch job for each that it follows.
+
+    `repositories` are the patterns of `prefetch_rollouts`. `check_rules` raises `NotFoundError` for an image that must
+    not be fetched. `count` is told of each guess whether it was a `hit`, `late` or a `miss`.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        uses: ClusterUses,
+        wishes: Wishes,
+        *,
+        repositories: Callable[[], Sequence[str]],
+        check_rules: Callable[[Repository, Reference], None],
+        count: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._node = node
+        self._uses = uses
+        self._wishes = wishes
+        self._repositories = repositories
+        self._check_rules = check_rules
+        self._count = count
+        self._clock = clock
+        self._updates = ClusterUpdates(node)
+        self._detector = Detector()
+        self._guesses = Guesses()
+        self._states: dict[str, State] = {}  # of the open guesses; the queue forgets jobs that ended long ago
+
+    async def run(self) -> NoReturn:
+        """Follow until cancelled."""
+        while True:
+            self.look()
+            await asyncio.sleep(to_tick(LOOK_S if self._repositories() else SWITCHED_OFF_S))
+
+    def look(self) -> None:
+        """Act on what other nodes announce now."""
+        now = self._clock()
+        self._updates.withdraw_old(now)
+        for image in self._states:
+            self._note_state(image)
+        self._apply(self._guesses.tick(now))
+        for update in self._updates.heard():
+            if self._covers(update.new):
+                self._apply(self._guesses.heard(update, now))
+
+    def used(self, uses: frozenset[Use]) -> None:
+        """These images are in use here now."""
+        self._apply(self._guesses.used(uses))
+        for update in self._detector.used(uses, self._clock()):
+            if self._covers(update.new):
+                self._announce(update)
+
+    def pulls(self, repository: Repository, reference: Reference, digest: Digest) -> None:
+        """The runtime begins to pull an image for a pod."""
+        new = Use(f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}", digest)
+        if not self._covers(new):
+            return
+        self._apply(self._guesses.pulls(digest, self._clock()))
+        if self._node.holds(content_key(digest)):
+            return
+        if update := self._detector.pulls(new, self._uses.count_users(repository), self._clock()):
+            self._announce(update)
+
+    def is_needed(self, image: str) -> bool | None:
+        """Whether a staged image is still expected (True) or was a miss (False). None if neither."""
+        guess = self._guesses.latest(image)
+        return None if guess is None or guess.outcome is Outcome.HIT else guess.outcome is Outcome.OPEN
+
+    async def await_holder(self, request: Request) -> None:
+        """Wait until some node has an object, if the first node of a rollout may still be downloading it.
+
+        This node has no credentials. If it asked too early, it could be chosen to fetch the object from the registry
+        for all nodes, and the first pod would wait for it to be refused.
+        """
+        key = content_key(request.digest)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HOLDER_S_MAX):
+                while not (self._node.holds(key) or self._node.holders(key, 1)):
+                    if not self._guesses.may_be_arriving(request.repository, self._clock()):
+                        return
+                    await asyncio.sleep(HOLDER_LOOK_S)
+
+    def _covers(self, use: Use) -> bool:
+        if not (patterns := self._repositories()):
+            return False
+        repository, reference = parse_image_name(use.image)
+        try:
+            self._check_rules(repository, reference)
+        except NotFoundError:
+            return False
+        return any(fnmatchcase(str(repository), each) for each in patterns)
+
+    def _announce(self, update: Update) -> None:
+        log.debug("announcing that %s replaces %s", update.new.image, update.old)
+        self._updates.announce(update, self._clock())
+
+    def _apply(self, guesses: Iterable[Guess]) -> None:
+        for guess in guesses:
+            wish = Wish(guess.image, Source.ROLLOUT)
+            if guess.outcome is Outcome.OPEN:
+                log.info("a rollout of %s has begun: fetching %s", guess.repository, guess.digest)
+                self._states[guess.image] = State.WAITING if self._wishes.add(wish) else State.FAILED
+                continue
+            self._note_state(guess.image)
+            state = self._states.pop(guess.image)
+            self._wishes.withdraw(wish)
+            if state is State.DONE:
+                self._count(guess.outcome.value)
+            elif state is not State.PRESENT and guess.outcome is Outcome.HIT:
+                self._count("late")
+
+    def _note_state(self, image: str) -> None:
+        if status := self._wishes.get(image):
+            self._states[image] = status.state

@@ -1,0 +1,90 @@
+"""Stages images in containerd: their content and snapshots are there, but no image record is.
+
+A kubelet therefore does not find the image. It pulls with the pod's own credentials, and containerd skips every layer.
+That makes staging safe for private images, and for guesses: nothing is left when the lease ends.
+
+A lease holds each staged image. It expires after `STAGED_S` even without an agent, and is replaced while the image is
+still needed. The leases are the only state, so the next agent continues with them.
+
+It loads gRPC, so agents import it when they need it.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from mirror.prefetch.runtime_puller import IMAGE_LABEL, LEASE, RuntimePuller, expiry, lease_name
+from mirror.stores.containerd.client import connect
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from mirror.prefetch.credentials import Login
+    from mirror.prefetch.own_client import OwnClient
+    from mirror.stores.containerd.client import Containerd
+    from mirror.stores.containerd.unpacking import Unpacker
+
+STAGED_LEASE: Final = "skvaller-staged-"
+"""What the names of the leases begin with."""
+STAGED_S: Final = 3600.0
+
+
+class RuntimeStager(RuntimePuller):
+    """Stages images, which are named by digest.
+
+    `is_needed` says of a staged image whether to keep it (True), release it (False) or let it expire (None).
+    """
+
+    def __init__(
+        self,
+        socket: Path,
+        content_dir: Path | None,
+        client: OwnClient,
+        namespace: str,
+        is_needed: Callable[[str], bool | None],
+    ) -> None:
+        super().__init__(socket, content_dir, client, lambda: None, namespace)
+        self._is_needed = is_needed
+
+    async def has(self, image: str) -> bool:
+        """Whether it is staged."""
+        async with connect(self._socket) as containerd:
+            return any(name == image for name, _ in (await self._staged(containerd)).values())
+
+    async def _pull(self, containerd: Containerd, unpacker: Unpacker, image: str, login: Login | None) -> None:
+        await self._fetch(containerd, unpacker, image, login)
+        await self._hold(containerd, unpacker, image, lease_name(image))
+
+    async def expire(self, *, disk_full: bool) -> bool:
+        """Release the staged images that are no longer needed, or all if the disk is full. Returns whether any stay."""
+        async with connect(self._socket) as containerd, self._unpacker() as unpacker:
+            staged = await self._staged(containerd)
+            pulled = {each.target.digest for each in await containerd.images(self._namespace)} if staged else set()
+            kept = False
+            for lease, (image, ends_at) in staged.items():
+                needed, left_s = self._is_needed(image), ends_at - time.time()
+                if disk_full or needed is False or left_s <= 0 or image.partition("@")[2] in pulled:
+                    await containerd.delete_lease(self._namespace, lease, collect=True)
+                    continue
+                kept = True
+                if needed and left_s < STAGED_S / 2:
+                    await self._hold(containerd, unpacker, image, lease)
+                    await containerd.delete_lease(self._namespace, lease)
+            return kept
+
+    async def _hold(self, containerd: Containerd, unpacker: Unpacker, image: str, source: str) -> None:
+        """Make a new lease for what another one holds: the expiry of a lease cannot be changed."""
+        lease = f"{STAGED_LEASE}{lease_name(image).removeprefix(LEASE)}-{time.time_ns()}"
+        await containerd.create_passing_lease(self._namespace, lease, {IMAGE_LABEL: image}, time.time() + STAGED_S)
+        await unpacker.copy_lease(source, lease)
+
+    async def _staged(self, containerd: Containerd) -> dict[str, tuple[str, float]]:
+        """The image and the expiry of each lease."""
+        leases = await containerd.leases(self._namespace)
+        return {
+            lease: (labels.get(IMAGE_LABEL, ""), expiry(labels))
+            for lease, labels in leases.items()
+            if lease.startswith(STAGED_LEASE)
+        }
