@@ -90,6 +90,7 @@ from mirror.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
 from mirror.prefetch.arrivals import Arrivals
 from mirror.prefetch.automatic import Automatic
 from mirror.prefetch.configured import follow_configuration
+from mirror.prefetch.docker_puller import DockerPuller, watch_containers
 from mirror.prefetch.in_use import ImagesInUse
 from mirror.prefetch.layers import Layers
 from mirror.prefetch.layout_puller import LayoutPuller
@@ -113,6 +114,8 @@ from mirror.server.http_server import HttpServer
 from mirror.server.library_threads import start_look_ups, threads_left
 from mirror.server.watchdog import EXIT_CODE, Watchdog
 from mirror.settings.installed import url_of
+from mirror.settings.own_address import watch_address, with_own_address
+from mirror.settings.settings import AUTO
 from mirror.settings.store_choice import CONTAINERD, LAYOUT, choose_store
 from mirror.swarm.taking import Contacts
 from mirror.swarm.taking import Pace as PiecePace
@@ -178,13 +181,15 @@ async def run_agent(  # noqa: PLR0915 (the order of the start and of the shutdow
     metrics = Metrics(settings.zone, installed_version())
     live = LiveSettings(settings, load, file, metrics.live())
     loop.add_signal_handler(signal.SIGHUP, live.reload)
-    settings, store = await open_store(settings, little_cpu=little_cpu)
+    settings, store = await open_store(await with_own_address(settings), little_cpu=little_cpu)
     node, secret, bootstrap, joining, refusals = create_node(settings)
     metrics.collect_from(node)
     cluster = Cluster(node)
     quarantine = Quarantine(time.monotonic, lambda: store.answering_since, metrics.quarantine())
     policy_in_force(live, cluster)  # what is protected here is told with everything else when the node joins
-    later: list[Callable[[], Coroutine[Any, Any, None]]] = []
+    later: list[Callable[[], Coroutine[Any, Any, None]]] = (
+        [partial(watch_address, settings, on_stall)] if live.settings.address == AUTO else []
+    )
     before_leaving: list[Callable[[], Coroutine[Any, Any, None]]] = []
     async with AsyncExitStack() as stack:
         faces = await create_servers(
@@ -566,13 +571,15 @@ def create_prefetching(
         if settings.store != CONTAINERD:
             return LayoutPuller(patient, store, settings.layout_dir, partial(meaning, agent))
         staging = await in_thread_or_here(import_module, "mirror.prefetch.staging")
-        namespace = settings.prefetch_namespace
+        namespace = "moby" if settings.docker_socket else settings.prefetch_namespace
         stager: Stager = staging.RuntimeStager(
             settings.containerd_socket, settings.containerd_content_dir, patient, namespace, automatic.is_needed
         )
         return stager
 
     async def open_puller() -> Puller:
+        if settings.docker_socket:
+            return DockerPuller(settings.docker_socket, sources.pods.runtime_pulls)
         if settings.store == CONTAINERD:
             runtimes = await in_thread_or_here(import_module, "mirror.prefetch.runtime_puller")
             puller: Puller = runtimes.RuntimePuller(
@@ -605,7 +612,9 @@ def create_prefetching(
         sources.rollouts.run,
         automatic.run,
     ]
-    if settings.store == CONTAINERD:
+    if settings.docker_socket:
+        tasks.append(partial(watch_containers, settings.docker_socket, automatic.used))
+    elif settings.store == CONTAINERD:
         started = agent.metrics.container_started
         tasks.append(ImagesInUse(settings.containerd_socket, automatic.used, started, settings.prefetch_namespace).run)
     return tasks

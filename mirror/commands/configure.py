@@ -1,4 +1,4 @@
-"""`skvaller configure` and `skvaller cleanup`: lead the node's runtime to the agent, and undo it."""
+"""`skvaller configure` and `skvaller cleanup`: configure the node's runtimes to use the agent, and undo that."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from mirror.runtimes.atomic_files import Change
     from mirror.runtimes.containerd import Mode
     from mirror.runtimes.containerd_config import Version
+    from mirror.settings.registry_ports import RegistryPort
 
 CERTS_DIR = Path("/etc/containerd/certs.d")
 CONFIG = Path("/etc/containerd/config.toml")
@@ -35,16 +36,17 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     configure = commands.add_parser(
         "configure",
         help="make the runtime pull through the agent",
-        description="Write the mirror into containerd's hosts.toml files: a marked block in front of what is there, "
-        "for every registry (_default) and for each that has a directory of its own. With --runtime podman, write a "
-        "drop-in for registries.conf, for the registries that are named. Nothing else is touched, but with --enable. "
-        "Exit code: 0 done, 1 something could not be done and was left as it was.",
+        description="Add the mirror to the hosts.toml files of containerd or Docker, in a marked block: in _default, "
+        "which covers every registry, and in each registry's own directory. For podman, write a drop-in for "
+        "registries.conf that covers the registries you name. Exit code: 0 done, 1 a file could not be changed and was "
+        "left as it was.",
     )
     configure.add_argument(
         "--runtime",
         action="append",
-        choices=("containerd", "podman"),
-        help="which runtime to configure; podman also stands for skopeo, Buildah and CRI-O. May be repeated "
+        choices=("containerd", "docker", "podman"),
+        help="the runtime to configure; may be repeated. docker covers Docker 28 or later with the containerd image "
+        "store; `skvaller install` also configures other engines. podman covers skopeo, Buildah and CRI-O too "
         "[default: containerd]",
     )
     _add_places(configure)
@@ -59,22 +61,21 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         action="append",
         default=[],
         metavar="NAME[=URL]",
-        help="for containerd also make a directory for this registry; URL says where the registry is, if that "
-        "is not https://NAME. podman uses the mirror for these registries only. May be repeated",
+        help="containerd: also create a directory for this registry; URL is its address, if that is not "
+        "https://NAME. podman: use the mirror for this registry. May be repeated",
     )
     configure.add_argument(
         "--registry-ports",
         default="",
         metavar="NAME=PORT,...",
-        help="the agent's ports that stand for one registry each, as in its setting of that name; podman uses "
-        "them for these registries",
+        help="the agent's setting registry_ports, for podman and Docker",
     )
     configure.add_argument(
         "--mode",
         choices=("prepend", "append", "keep"),
         default="prepend",
-        help="where other mirrors are configured: put this one before them, behind them, or leave those registries "
-        "alone [default: %(default)s]",
+        help="for registries that have other mirrors: put this mirror first, put it last, or leave them unchanged "
+        "[default: %(default)s]",
     )
     configure.add_argument(
         "--only-named",
@@ -84,30 +85,29 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     configure.add_argument(
         "--enable",
         action="store_true",
-        help="if nothing makes containerd read hosts.toml files, add that to its configuration, in a drop-in file; "
-        "containerd has to be restarted then",
+        help="if containerd does not read hosts.toml files, enable that in a drop-in file; you must then restart "
+        "containerd",
     )
     configure.add_argument(
         "--containerd-socket",
         type=Path,
         default=SOCKET,
         metavar="FILE",
-        help="containerd's socket, where it is asked for its version: what its configuration means depends on it "
-        "[default: %(default)s]",
+        help="containerd's socket, used to ask for its version [default: %(default)s]",
     )
     configure.set_defaults(run=_configure)
 
     cleanup = commands.add_parser(
         "cleanup",
         help="undo configure",
-        description="Take the mirror out of containerd's hosts.toml files again, and remove the drop-in for "
-        "registries.conf; everything else stays byte for byte.",
+        description="Remove the mirror from the hosts.toml files of containerd and Docker, and remove the drop-ins for "
+        "containerd and podman. Everything else stays byte for byte.",
     )
     _add_places(cleanup)
     cleanup.add_argument(
         "--only-hosts",
         action="store_true",
-        help="only take the agent out of the hosts.toml files, for as long as it does not run",
+        help="only remove the mirror from the hosts.toml files, as when the agent stops",
     )
     cleanup.set_defaults(run=_cleanup)
 
@@ -124,19 +124,33 @@ def _configure(options: argparse.Namespace) -> int:
         registries[name] = url or None
     runtimes = options.runtime or ["containerd"]
     mode = Mode(options.mode)
+    try:
+        ports = read_registry_ports(options.registry_ports)
+    except ValueError as error:
+        raise SettingsError(f"--registry-ports: {options.registry_ports!r} is not allowed; {error}") from error
     changes: list[Change] = []
     if "containerd" in runtimes:
         changes += _configure_containerd(options, registries, mode)
+    if "docker" in runtimes:
+        changes += configure_docker(options.mirror, ports, mode)
     if "podman" in runtimes:
-        try:
-            ports = read_registry_ports(options.registry_ports)
-        except ValueError as error:
-            raise SettingsError(f"--registry-ports: {options.registry_ports!r} is not allowed; {error}") from error
         names = [*registries, *(each.registry for each in ports)]
         if not names:
             raise SettingsError("podman has no mirror for every registry: name some, such as --registry docker.io")
         changes += podman.configure(podman.RegistriesConf(options.registries_conf, options.mirror, names, mode, ports))
     return _report(changes)
+
+
+def configure_docker(mirror: str, ports: Sequence[RegistryPort], mode: Mode) -> list[Change]:
+    """Do what `configure --runtime docker` does."""
+    from mirror.runtimes import docker
+    from mirror.runtimes.atomic_files import Change, FileTextError
+    from mirror.runtimes.docker_config import dockerd_arguments, read_config
+
+    try:
+        return docker.configure(read_config(dockerd_arguments()), mirror, [each.port for each in ports], mode)
+    except FileTextError as error:
+        return [Change(docker.CERTS_DIR, Action.FAILED, str(error))]
 
 
 def lead_containerd(mirror: str, socket: Path) -> tuple[list[Change], bool]:
@@ -185,7 +199,7 @@ def _configure_containerd(
         documents = load(file, version) if file.exists() else []
         found = effective(documents, version)
     except (ConfigFileError, ValueError, TypeError, AttributeError) as error:
-        print(f"Where containerd looks is not known: {error}. {CERTS_DIR} is taken.", file=sys.stderr)
+        print(f"containerd's configuration cannot be read: {error}. Using {CERTS_DIR}.", file=sys.stderr)
         return write(options.certs_dir or CERTS_DIR)
     certs_dir = options.certs_dir or Path(":".join(map(str, found.config_path)) or CERTS_DIR)
     changes = write(certs_dir, transfer_service=found.transfer_service)
@@ -228,17 +242,19 @@ def _cleanup(options: argparse.Namespace) -> int:
 
 
 def _undo(options: argparse.Namespace) -> list[Change]:
-    from mirror.runtimes import containerd, podman
+    from mirror.runtimes import containerd, docker, podman
     from mirror.runtimes.containerd_config import DEFAULT_CONFIG_PATH, NEWEST, ConfigFileError, effective, load
     from mirror.runtimes.containerd_drop_in import disable
 
-    places = [options.certs_dir]
+    places, changes = [options.certs_dir], []
     if options.certs_dir is None:
+        changes = docker.cleanup()
         places = [Path(DEFAULT_CONFIG_PATH)]
         with suppress(ConfigFileError, ValueError, TypeError, AttributeError):
             found = effective(load(options.containerd_config, NEWEST), NEWEST).config_path
             places.insert(0, Path(":".join(map(str, found))))
-    changes = [change for place in dict.fromkeys(places) for change in containerd.cleanup(place)]
+    done = {change.path for change in changes}  # in a rehearsal these files are found again
+    changes += [each for place in dict.fromkeys(places) for each in containerd.cleanup(place) if each.path not in done]
     if not options.only_hosts:
         changes += disable(options.containerd_config) + podman.cleanup(options.registries_conf)
     return changes
@@ -249,8 +265,8 @@ def _add_places(parser: argparse.ArgumentParser) -> None:
         "--certs-dir",
         type=Path,
         metavar="DIR",
-        help="containerd's config_path for registries: a directory, or several with colons between them "
-        "[default: what its configuration says]",
+        help="containerd's config_path for registries: one directory, or several separated by colons "
+        "[default: from containerd's configuration]",
     )
     parser.add_argument(
         "--containerd-config",

@@ -54,14 +54,15 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.doctor import Places
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
-    return _examine(Places(options.agent, *files, options.config or _settings_file()), as_json=options.json)
+    docker = files[:3] == (None, CONFIG, None)  # otherwise the question is about another containerd
+    return _examine(Places(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json)
 
 
 def examine(agent_url: str) -> int:
     """Do what `doctor` does without flags; returns its exit code."""
     from mirror.doctor import Places
 
-    return _examine(Places(agent_url, None, CONFIG, settings=_settings_file()), as_json=False)
+    return _examine(Places(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)
 
 
 def _settings_file() -> Path:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-import shutil
 import sys
 import time
 from contextlib import suppress
@@ -15,13 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.commands import Commands, complain
 from mirror.error_words import in_words
+from mirror.errors import without_credentials
 from mirror.settings.installed import SECRET_FILE, SETTINGS_FILE, STATE_DIRECTORY, client_url, url_of
-from mirror.settings.settings import Settings, SettingsError, load
+from mirror.settings.settings import AUTO, Settings, SettingsError, load
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from mirror.installation.detection import Machine
     from mirror.installation.record import Record
     from mirror.runtimes.atomic_files import Change
 
@@ -34,6 +35,7 @@ ANSWER_S_MAX: Final = 30.0
 READY_S_MAX: Final = 10.0
 SHOWN: Final = ("address", "seeds", "name", "zone")
 """The settings that `--help` lists; the others can be given as well."""
+RELOAD_HELP: Final = "reload Docker if its daemon.json changed; containers keep running"
 
 
 class InstallError(Exception):
@@ -47,14 +49,13 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     install = commands.add_parser(
         "install",
         help="run an agent as a service of this machine",
-        description="Install an agent on a machine without Kubernetes: the cluster secret, a settings file "
-        f"({SETTINGS_FILE}), a systemd service, and containerd led to the agent. Then it runs `skvaller doctor`. On "
-        "the first machine, use neither --secret-file nor --seeds: it makes the secret, and prints the command for the "
-        "others. Each of these needs a copy of the secret (--secret-file) and the address of a machine that has an "
-        "agent already (--seeds). Run it again to change settings, after an update, or to go on after an error. Exit "
-        "code: 0 done, 1 something is left to do.",
-        epilog="The other flags of `skvaller serve` can be given too, except --config and --registries. They are "
-        f"written into {SETTINGS_FILE}.",
+        description="Install an agent on a machine without Kubernetes. This writes the cluster secret, a settings file "
+        f"({SETTINGS_FILE}) and a systemd service, configures Docker or containerd to use the agent, and runs "
+        "`skvaller doctor`. On the first machine, omit --secret-file and --seeds: the command creates the secret and "
+        "prints what to run on the others. Run it again to change settings, after an upgrade, after you install or "
+        "replace a runtime, or to continue after an error. Exit code: 0 done, 1 something is left to do.",
+        epilog="All other flags of `skvaller serve` work too, except --config and --registries. They are written to "
+        f"{SETTINGS_FILE}.",
     )
     for setting in fields(Settings):
         if setting.name not in {"registries", "secret_file"}:
@@ -73,17 +74,20 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     install.add_argument(
         "--restart-containerd",
         action="store_true",
-        help="restart containerd if it has to read its configuration again; running containers go on",
+        help="restart containerd if its configuration changed; containers keep running",
     )
+    install.add_argument("--reload-docker", action="store_true", help=RELOAD_HELP)
     install.add_argument("--dry-run", action="store_true", help="change nothing, and list what would be changed")
     install.set_defaults(run=_install)
 
     uninstall = commands.add_parser(
         "uninstall",
         help="undo install",
-        description="Stop the agent, lead containerd back to the registries, and remove what `skvaller install` made. "
-        "What others made or changed stays, and is listed. Exit code: 0 done, 1 something could not be undone.",
+        description="Stop the agent, restore the configuration of Docker, containerd and podman, and remove what "
+        "`skvaller install` created. Files that you created or changed are kept and listed. Exit code: 0 done, 1 "
+        "something could not be undone.",
     )
+    uninstall.add_argument("--reload-docker", action="store_true", help=RELOAD_HELP)
     uninstall.add_argument("--dry-run", action="store_true", help="change nothing, and list what would be changed")
     uninstall.set_defaults(run=_uninstall)
 
@@ -130,73 +134,96 @@ def _install(options: argparse.Namespace) -> int:
         _check_root(options)
         with rehearsal(on=steps.dry_run):
             return _install_all(options, steps)
+    except BrokenPipeError:
+        raise  # `mirror.cli` ends quietly
     except (InstallError, FileTextError, SettingsError, OSError) as error:
         complain(error)
         return 1
 
 
 def _install_all(options: argparse.Namespace, steps: Steps) -> int:
-    from mirror.installation import place
-    from mirror.installation.record import Record
+    from mirror.installation import detection, place
+    from mirror.installation.record import MODE, SECRET_MODE, Record
+    from mirror.installation.units import unit_texts
+    from mirror.settings.own_address import is_assigned, with_own_address
 
     program, record = place.program(), Record(RECORD)
     systemd = place.has_systemd()
-    containerd = bool(shutil.which("containerd")) or Settings().containerd_socket.exists()
-    text, settings = _settings(options)
+    machine = detection.inspect_machine()
+    text, detected = _settings_text(options, machine, record)
+    settings = asyncio.run(with_own_address(_read_settings(text)))
+    if not is_assigned(settings.address):
+        raise InstallError(f"this machine does not have the address {settings.address}: use --address {AUTO}")
+    units = unit_texts(program, SETTINGS_FILE, _other_places(settings), _configure_flags(machine, settings))
     if systemd:
-        _check_service(program, settings)
+        _check_service(program, settings, units)
     if steps.dry_run:
         print(_plan(settings))
     _put_secret(options, settings, steps, record)
-    changed = steps.show(record.write(SETTINGS_FILE, text, over_changes=True))
+    mode = MODE if all(seed == without_credentials(seed) for seed in settings.seeds) else SECRET_MODE
+    changed = steps.show(record.write(SETTINGS_FILE, text, mode, over_changes=True))
+    record.remember(detection.NOTE, detected)
     steps.show(record.link(LINK, program) if LINK.parent != program.parent else None)
-    if containerd:
-        _lead_containerd(settings, steps, restart=options.restart_containerd)
-    else:
-        print("containerd is not on this machine. For podman: skvaller configure --runtime podman --help")
+    if machine.containerd and not machine.docker_only:
+        _configure_containerd(settings, steps, restart=options.restart_containerd)
+    if machine.docker is not None:
+        _configure_docker(machine, settings, steps, record, reload=options.reload_docker and systemd)
+    elif machine.docker_installed:
+        print("Docker is installed but does not answer. To configure it, start it and run this command again.")
+    elif not machine.containerd:
+        print("This machine has neither Docker nor containerd. For podman: skvaller configure --runtime podman --help")
     if systemd:
-        _start(program, settings, steps, record, changed=changed)
+        _start(program, settings, units, steps, record, changed=changed)
     else:
         print(
-            "\nsystemd does not run on this machine, so the agent is not started. Start it with this command, also "
-            f"after each boot:\n\n  {program} serve --config {SETTINGS_FILE}\n\nThen run `skvaller doctor`."
+            "\nsystemd does not run on this machine, so the agent was not started. Start it now and after each "
+            f"boot:\n\n  {program} serve --config {SETTINGS_FILE}\n\nThen run `skvaller doctor`."
         )
     if steps.dry_run and steps.changed:
         from mirror.runtimes.atomic_files import Action, Change
 
         action = Action.CHANGED if RECORD.exists() else Action.CREATED
-        steps.show(Change(RECORD, action, "tells `skvaller uninstall` what was made"))
+        steps.show(Change(RECORD, action, "tells `skvaller uninstall` what was created"))
     if not steps.dry_run and (systemd or _ask(client_url(), 0)):
         _examine(settings, steps)
         print(
-            f"\nOn the next machine, with {settings.secret_file} of this one as FILE:\n\n"
+            f"\nOn the next machine, with a copy of {settings.secret_file} as FILE:\n\n"
             f"  {program} install --secret-file FILE --seeds {settings.own_seed}"
-            + " --restart-containerd"
-            * options.restart_containerd
+            + " --restart-containerd" * options.restart_containerd
+            + " --reload-docker" * options.reload_docker
         )
     return 1 if steps.failed else 0
 
 
 def _plan(settings: Settings) -> str:
     """How the agent would find others, and they it."""
-    seeds = f"join the cluster through {', '.join(settings.seeds)}" if settings.seeds else "begin a cluster of its own"
-    return f"the agent would {seeds}, and others would reach it at {settings.address}"
+    seeds = ", ".join(map(without_credentials, settings.seeds))
+    joining = f"join the cluster through {seeds}" if seeds else "start a new cluster"
+    return f"the agent would {joining}, and others would reach it at {settings.address}"
 
 
-def _check_service(program: Path, settings: Settings) -> None:
+def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
+    """The flags with which `skvaller configure` runs at each start of the agent."""
+    if machine.docker is None:
+        return []
+    flags = ["--runtime", "docker", *([] if machine.docker_only else ["--runtime", "containerd"])]
+    ports = ",".join(map(str, settings.registry_ports))
+    return [*flags, "--registry-ports", ports] if ports else flags
+
+
+def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:
     """Refuse what would only be found out when half is done. Raises `InstallError`."""
     from mirror.installation import place
     from mirror.installation.record import Record
-    from mirror.installation.units import unit_texts
     from mirror.runtimes.atomic_files import rehearsal
 
     if trouble := place.trouble_with(program):
         raise InstallError(f"{trouble}. {place.OTHERS}")
     for directory in _other_places(settings):
         if hidden := place.hidden_by(directory):
-            raise InstallError(f"the service does not see what is below {hidden}: take another place than {directory}")
+            raise InstallError(f"the service does not see files below {hidden}: use another directory than {directory}")
     with rehearsal():
-        for name, text in unit_texts(program, SETTINGS_FILE, _other_places(settings)).items():
+        for name, text in units.items():
             change = Record(RECORD).write(UNITS / name, text)
             if change.failed:
                 raise InstallError(f"{change.path}: {change.detail}")
@@ -213,42 +240,33 @@ def _other_places(settings: Settings) -> list[Path]:
 
 def _check_root(options: argparse.Namespace) -> None:
     if os.geteuid() != 0 and not options.dry_run:
-        raise InstallError(f"this takes root: sudo {' '.join(sys.argv)}")
+        raise InstallError(f"this command needs root: sudo {' '.join(sys.argv)}")
 
 
-def _settings(options: argparse.Namespace) -> tuple[str, Settings]:
-    """The text of the settings file, and what it means. Raises `SettingsError`, `FileTextError` or `InstallError`."""
-    from mirror.installation.place import own_address
+def _settings_text(options: argparse.Namespace, machine: Machine, record: Record) -> tuple[str, dict[str, Any]]:
+    """The new text of the settings file, and the values in it that were detected.
+
+    Raises `SettingsError`, `FileTextError` or `InstallError`.
+    """
+    from mirror.installation.detection import with_detected
     from mirror.installation.settings_text import HEAD, toml_value, with_settings
     from mirror.runtimes.atomic_files import read
-    from mirror.settings.store_choice import CONTAINERD, choose_store
 
-    known = {each.name: each for each in fields(Settings)}
-    given = {name: getattr(options, name) for name in known if name in options and name != "secret_file"}
-    asked = load({"secret_file": str(SECRET_FILE)} | given, {}, None)  # refuses what is wrong
+    defaults = {each.name: None if each.default is MISSING else each.default for each in fields(Settings)}
+    flags = {name: getattr(options, name) for name in defaults if name in options and name != "secret_file"}
+    load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # refuses wrong values
     text = read(SETTINGS_FILE)
     if text is None:
-        address = given.get("address") or own_address(given.get("seeds", "").partition(",")[0])
-        if not address:
-            raise InstallError("name the address by which other machines reach this one: --address 10.0.0.7")
-        given = {
-            "address": address,
-            "secret_file": str(SECRET_FILE),
-            "epoch_file": str(STATE_DIRECTORY / "epoch"),
-            "spool_dir": str(STATE_DIRECTORY),
-            # Said explicitly: containerd may be late at some start. nerdctl and ctr use its namespace `default`.
-            **(
-                {"store": CONTAINERD, "containerd_namespaces": "k8s.io,default"}
-                if asyncio.run(choose_store(asked))[0] == CONTAINERD
-                else {}
-            ),
-            **given,
-        }
-    defaults = {name: None if each.default is MISSING else each.default for name, each in known.items()}
-    text = with_settings(
-        HEAD if text is None else text, {name: toml_value(defaults[name], value) for name, value in given.items()}
-    )
-    return text, load({}, {}, SETTINGS_FILE, text)
+        files = {"secret_file": SECRET_FILE, "epoch_file": STATE_DIRECTORY / "epoch", "spool_dir": STATE_DIRECTORY}
+        text = with_settings(HEAD, {"address": AUTO} | {name: str(path) for name, path in files.items()})
+    text = with_settings(text, {name: toml_value(defaults[name], value) for name, value in flags.items()})
+    if _read_settings(text).docker_socket and machine.docker_installed and machine.docker is None:
+        raise InstallError("Docker does not answer. Start it and run this command again")
+    return with_detected(text, machine, record, flags)
+
+
+def _read_settings(text: str) -> Settings:
+    return load({}, {}, SETTINGS_FILE, text)
 
 
 def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, record: Record) -> None:
@@ -270,13 +288,13 @@ def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, r
             current = ClusterSecret.from_content(secret, given).curve_keys()[0]
             if known and current not in known:
                 raise InstallError(
-                    f"{file} is another secret already. To join the other cluster, remove that file and run this "
-                    "again. To change the secret of a cluster that runs, see docs/operations.md."
+                    f"{file} already holds another secret. To join the other cluster, remove that file and try again. "
+                    "To rotate the secret of a running cluster, see docs/operations.md."
                 )
         elif there is None and settings.seeds:
             raise InstallError(
-                f"the cluster of {settings.seeds[0]} has a secret: copy {SECRET_FILE} from a machine of it, and name "
-                "the copy with --secret-file"
+                f"joining a cluster needs its secret: copy {SECRET_FILE} from one of its machines, and pass the copy "
+                "with --secret-file"
             )
         else:
             secret = base64.b64encode(secrets.token_bytes(32)) + b"\n"
@@ -291,14 +309,14 @@ def _read_given(file: str) -> bytes:
             return Path(file).read_bytes()
         if secret := sys.stdin.buffer.read():
             return secret
-        raise InstallError("--secret-file -: nothing came on standard input. Did the command before the pipe fail?")
+        raise InstallError("--secret-file -: standard input is empty. Did the command before the pipe fail?")
     except OSError as error:
         raise InstallError(
-            f"--secret-file: {in_words(error)}. Copy {SECRET_FILE} from a machine of the cluster, and name the copy"
+            f"--secret-file: {in_words(error)}. Copy {SECRET_FILE} from a machine of the cluster, and pass the copy"
         ) from error
 
 
-def _lead_containerd(settings: Settings, steps: Steps, *, restart: bool) -> None:
+def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool) -> None:
     from mirror.commands.configure import lead_containerd
 
     mirror = url_of(settings.client_address, settings.client_port)
@@ -307,20 +325,77 @@ def _lead_containerd(settings: Settings, steps: Steps, *, restart: bool) -> None
     if must_restart and restart:
         steps.systemctl("restart", "containerd")
     elif must_restart and steps.dry_run:
-        print("containerd would have to be restarted then, which --restart-containerd does")
+        print("containerd would then need a restart, which --restart-containerd does")
 
 
-def _start(program: Path, settings: Settings, steps: Steps, record: Record, *, changed: bool) -> None:
+def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record: Record, *, reload: bool) -> None:
+    from mirror.commands.configure import configure_docker
+    from mirror.installation.daemon_json import add_mirror, added_mirror
+    from mirror.oci import DOCKER_HUB
+    from mirror.runtimes.atomic_files import Action, Change
+    from mirror.runtimes.containerd import Mode
+
+    engine, config = machine.docker, machine.docker_config
+    assert engine is not None
+    ports = {each.registry: each.port for each in settings.registry_ports}
+    hub = "" if engine.reads_hosts_toml else url_of(settings.client_address, ports[DOCKER_HUB])
+    if added_mirror(record) != hub:
+        _restore_daemon_json(steps, record, reload=reload)
+    if hub and config.mirror_flag and hub not in config.mirrors:
+        advice = f"dockerd has the flag --registry-mirror: put --registry-mirror {hub} before it, and restart Docker"
+        steps.show(Change(config.file, Action.FAILED, advice))
+    elif hub and not config.mirror_flag:
+        steps.show(add_mirror(record, config.file, hub))
+        if hub not in engine.mirrors and not steps.failed:
+            _reload_docker(steps, lambda mirrors: hub in mirrors, reload=reload)
+    mirror = url_of(settings.client_address, settings.client_port)
+    steps.show(*configure_docker(mirror, settings.registry_ports, Mode.PREPEND))
+
+
+def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
+    from mirror.installation.daemon_json import added_mirror, remove_mirror
+    from mirror.runtimes.docker_config import dockerd_arguments
+
+    mirror = added_mirror(record)
+    if mirror and dockerd_arguments() is not None:
+        if reload:
+            remove_mirror(record, keep_key=True)
+            _reload_docker(steps, lambda mirrors: mirror not in mirrors, reload=True)
+        else:
+            print(f"Docker keeps trying {mirror} first until you restart it. Its pulls still work.")
+    steps.show(remove_mirror(record))
+
+
+def _reload_docker(steps: Steps, is_loaded: Callable[[Sequence[str]], bool], *, reload: bool) -> None:
+    """Have Docker read daemon.json, if that is allowed, and wait until its mirrors show that it did."""
+    from mirror.errors import UnavailableError
+    from mirror.runtimes.docker_engine import Docker
+
+    if not reload:
+        print("Docker must reload daemon.json: run `systemctl reload docker`, or use --reload-docker.")
+        return
+    steps.systemctl("reload", "docker")
+    deadline = time.monotonic() + READY_S_MAX
+    with suppress(UnavailableError):
+        while not steps.dry_run and not is_loaded(asyncio.run(Docker().engine()).mirrors):
+            if time.monotonic() > deadline:
+                print("Docker did not load daemon.json. Its log says why: journalctl -u docker -n 20")
+                steps.failed = True
+                return
+            time.sleep(0.1)
+
+
+def _start(
+    program: Path, settings: Settings, units: Mapping[str, str], steps: Steps, record: Record, *, changed: bool
+) -> None:
     """Write the units, and have the agent run as the program and the files are now."""
     from mirror.installation.place import started_at
-    from mirror.installation.units import HOSTS, SERVICE, unit_texts
+    from mirror.installation.units import HOSTS, SERVICE
 
-    places = _other_places(settings)
-    for directory in places:
+    for directory in _other_places(settings):
         if not steps.dry_run:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    texts = unit_texts(program, SETTINGS_FILE, places)
-    new = steps.show(*(record.write(UNITS / name, text) for name, text in texts.items()))
+    new = steps.show(*(record.write(UNITS / name, text) for name, text in units.items()))
     if new:
         steps.systemctl("daemon-reload")
     steps.systemctl("enable", SERVICE, HOSTS)
@@ -360,28 +435,34 @@ def _uninstall(options: argparse.Namespace) -> int:
     try:
         _check_root(options)
         with rehearsal(on=steps.dry_run):
-            _uninstall_all(steps)
+            _uninstall_all(steps, reload=options.reload_docker)
+    except BrokenPipeError:
+        raise
     except (InstallError, FileTextError, OSError) as error:
         complain(error)
         return 1
     return 1 if steps.failed else 0
 
 
-def _uninstall_all(steps: Steps) -> None:
+def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     from mirror.commands.configure import lead_away
+    from mirror.installation.daemon_json import added_mirror
     from mirror.installation.place import has_systemd, program
     from mirror.installation.record import Record
     from mirror.installation.units import HOSTS, SERVICE
     from mirror.runtimes.atomic_files import Action, Change
 
     if not RECORD.exists():
-        print("nothing here was installed by `skvaller install`; for containerd alone there is `skvaller cleanup`")
+        print("nothing here was installed by `skvaller install`; `skvaller cleanup` undoes `skvaller configure`")
         return
     record = Record(RECORD)
     units = [name for name in (HOSTS, SERVICE) if record.is_ours(UNITS / name)]
     if units and has_systemd():
         steps.systemctl("disable", "--now", *units)
     steps.show(*dict.fromkeys(lead_away()))  # in a rehearsal a file is still there when it is found again
+    _restore_daemon_json(steps, record, reload=reload and has_systemd())
+    if added_mirror(record):
+        raise InstallError("daemon.json still names the agent. Repair that file and run this command again")
     files, settings = record.files, _installed_settings()
     steps.show(*map(record.remove, files))
     if units and has_systemd():

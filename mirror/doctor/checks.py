@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from mirror.doctor.cluster_checks import CLUSTER_CHECKS
+from mirror.doctor.docker import check_docker
 from mirror.doctor.findings import Finding, Level
 from mirror.doctor.unpacking import check_igzip, check_snapshotter
 from mirror.runtimes.certs_dirs import split
@@ -28,7 +29,8 @@ RESTART: Final = "and restart containerd (running containers are not affected)"
 
 def diagnose(facts: Facts) -> list[Finding]:
     """All findings."""
-    return [finding for check in (*NODE_CHECKS, *CLUSTER_CHECKS) for finding in check(facts)]
+    node_checks = DOCKER_HOST_CHECKS if facts.docker is not None and facts.docker.alone else NODE_CHECKS
+    return [finding for check in (*node_checks, *CLUSTER_CHECKS) for finding in check(facts)]
 
 
 def check_agent(facts: Facts) -> Iterator[Finding]:
@@ -472,6 +474,7 @@ NODE_CHECKS: Final[tuple[Check, ...]] = (
     check_probe,
     check_config_path,
     check_hosts,
+    check_docker,
     check_podman,
     check_podman_files,
     check_credentials,
@@ -480,6 +483,15 @@ NODE_CHECKS: Final[tuple[Check, ...]] = (
     check_igzip,
     check_private,
 )
+DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
+    check_agent,
+    check_docker,
+    lambda facts: check_store(facts.agent) if facts.agent is not None else iter(()),
+    check_podman,
+    check_podman_files,
+    check_private,
+)
+"""Docker does not pull through containerd's CRI plugin, so that plugin's configuration does not matter."""
 
 
 def _registry_table(facts: Facts) -> str:

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
+    from mirror.doctor.docker import DockerFacts
     from mirror.runtimes.containerd_config import Effective
     from mirror.runtimes.podman import Review
 
@@ -113,4 +114,5 @@ class Facts:
     clock_offsets_s: Mapping[str, float] = field(default_factory=dict)
     unknown_images: tuple[Mapping[str, str], ...] = ()
     old_layout: str = ""
+    docker: DockerFacts | None = None
     settings_error: str = ""

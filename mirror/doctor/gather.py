@@ -16,6 +16,7 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.doctor.docker import gather_docker
 from mirror.doctor.facts import PROBE_REGISTRY, Facts, HostsFile, PodmanMirror, Probe, Reach, Runtime
 from mirror.doctor.unpacking import has_igzip
 from mirror.errors import UnavailableError
@@ -69,6 +70,8 @@ class Places:
     socket: Path | None = None
     registries_conf: Path = REGISTRIES_CONF
     settings: Path | None = None
+    docker: bool = False
+    """Whether to check this machine's Docker Engine too."""
 
 
 async def gather(places: Places) -> Facts:
@@ -101,6 +104,7 @@ async def gather(places: Places) -> Facts:
         podman=_read_podman(drop_in(places.registries_conf)),
         podman_review=review(places.registries_conf),
         settings_error=_settings_error(places.settings) if agent is None else "",
+        docker=await gather_docker(places.agent_url, agent) if places.docker else None,
         old_layout=_old_layout(agent or {}),
         unknown_images=await _unknown_images(places.agent_url) if agent is not None else (),
         **(seen or await _look_around(agent or {})),

@@ -1,5 +1,6 @@
-"""An agent as a service of a plain machine: the files of `skvaller install`, which `skvaller uninstall` takes away.
+"""An agent as a service of a plain machine: the files that `skvaller install` writes and `skvaller uninstall` removes.
 
-`record` knows which files are ours, `settings_text` writes the settings, `units` has the systemd units, and `place`
-finds out about the machine. The commands themselves are in `mirror.commands.install`.
+`record` knows which files are ours. `detection` finds the runtimes and the settings that follow from them, and `place`
+finds the program and systemd. `settings_text`, `units` and `daemon_json` write one kind of file each. The commands
+themselves are in `mirror.commands.install`.
 """

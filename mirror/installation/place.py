@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-import socket
 import stat
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Final
+
+from mirror.settings.own_address import source_addresses
 
 BOOTED: Final = Path("/run/systemd/system")
 """It is there if systemd is the init system that runs (sd_booted(3))."""
@@ -49,17 +50,9 @@ def started_at(service: str) -> float:
 
 
 def own_address(toward: str = "") -> str:
-    """The address from which this machine speaks to `toward` (a seed, or nobody special); "" when there is no way."""
-    host, _, port = toward.rpartition(":")
-    try:
-        found = socket.getaddrinfo(host.strip("[]") or ANYWHERE, int(port or 9), type=socket.SOCK_DGRAM)
-        for family, kind, protocol, _, address in found:
-            with socket.socket(family, kind, protocol) as connection:
-                connection.connect(address)
-                return str(connection.getsockname()[0])
-    except (OSError, ValueError):
-        pass
-    return ""
+    """The source address of the route to one seed, or of the default route; "" if there is none. The agent and
+    `install` use `mirror.settings.own_address.detect`."""
+    return next(iter(source_addresses(toward.rpartition(":")[0].strip("[]") or ANYWHERE)), "")
 
 
 def program() -> Path:
@@ -84,5 +77,5 @@ def trouble_with(file: Path) -> str:
             status = each.stat()
             shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
             if status.st_uid != 0 or shared:
-                return f"others than root can change {each}"
+                return f"users other than root can change {each}"
     return ""

@@ -2,7 +2,8 @@
 
 The record has a fingerprint of each text that was written to a file. It is kept before the file changes, so a run that
 was interrupted can be repeated or undone. A file whose fingerprint is not in the record was made or changed by somebody
-else: it is neither replaced nor removed.
+else: it is neither replaced nor removed. *Notes* hold what else a later run must know. They can contain passwords, so
+only root can read the record.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from mirror.runtimes.atomic_files import Action, Change, FileTextError, guarded, is_rehearsed, remove, replace
 
@@ -30,7 +31,7 @@ class Record:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._made = _load(path)
+        self._made, self._notes = _load(path)
 
     @property
     def files(self) -> list[Path]:
@@ -41,8 +42,21 @@ class Record:
         """Whether the file is as it was written here."""
         return fingerprint(path) in self._made.get(str(path), ())
 
+    def note(self, name: str) -> Mapping[str, Any]:
+        """What `remember` stored under that name; empty if nothing."""
+        return self._notes.get(name, {})
+
+    def remember(self, name: str, note: Mapping[str, Any]) -> None:
+        """Store a note, which must fit into JSON."""
+        if note != self.note(name):
+            self._notes[name] = dict(note)
+            self._save()
+
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
-        """Write a file. One that somebody else changed is replaced only `over_changes`, and then stays theirs."""
+        """Write a file. One that somebody else changed is replaced only `over_changes`, and then stays theirs.
+
+        An existing file keeps its owner, and loses the permissions that `mode` lacks. It never gains any.
+        """
         data = text.encode() if isinstance(text, str) else text
         return guarded(path, partial(self._write, path, data, mode, over_changes=over_changes))
 
@@ -64,7 +78,7 @@ class Record:
             return
         self.path.unlink(missing_ok=True)
         for directory in {self.path.parent, *(file.parent for file in self.files)}:
-            if directory.name == "skvaller":
+            if directory.name in {"skvaller", "docker.service.d"}:
                 with suppress(OSError):  # there is something else in it, or it is gone
                     directory.rmdir()
 
@@ -74,16 +88,18 @@ class Record:
             return self._close(path, mode)
         ours = found is None or self.is_ours(path)
         if not ours and not over_changes:
-            raise FileTextError(
-                "it is there, and not as `skvaller install` writes it: move it away, and run this again"
-            )
+            raise FileTextError("it exists, and `skvaller install` did not write it: move it away and try again")
         if ours:
             self._note(path, new)
-        _write_within(path, data, mode)
+        if path.exists():
+            self._close(path, mode)
+            replace(path, data)
+        else:
+            _write_within(path, data, mode)
         return Change(path, Action.CREATED if found is None else Action.CHANGED)
 
     def _close(self, path: Path, mode: int) -> Change:
-        """Take rights away from a file that has the right text, and more rights than it should."""
+        """Remove the permissions that `mode` lacks."""
         now = path.stat().st_mode & 0o777
         if not now & ~mode:
             return Change(path, Action.UNCHANGED)
@@ -95,12 +111,12 @@ class Record:
         if fingerprint(path) == f"{_LINK}{target}":
             return Change(path, Action.UNCHANGED)
         if os.path.lexists(path):
-            return Change(path, Action.SKIPPED, "something else is there")
+            return Change(path, Action.SKIPPED, "another file exists there")
         if not is_rehearsed():
             self._note(path, f"{_LINK}{target}")
             _make_directories(path)
             path.symlink_to(target)
-        return Change(path, Action.CREATED, f"leads to {target}")
+        return Change(path, Action.CREATED, f"a link to {target}")
 
     def _remove(self, path: Path) -> Change:
         remove(path, 0)
@@ -111,7 +127,10 @@ class Record:
         marks = self._made.setdefault(str(path), [])
         if mark not in marks:
             marks.append(mark)
-        _write_within(self.path, json.dumps({"files": self._made}, indent=2) + "\n", MODE)
+        self._save()
+
+    def _save(self) -> None:
+        _write_within(self.path, json.dumps({"files": self._made, "notes": self._notes}, indent=2) + "\n", SECRET_MODE)
 
 
 def fingerprint(path: Path) -> str | None:
@@ -124,14 +143,15 @@ def fingerprint(path: Path) -> str | None:
         return None
 
 
-def _load(path: Path) -> dict[str, list[str]]:
+def _load(path: Path) -> tuple[dict[str, list[str]], dict[str, dict[str, Any]]]:
     try:
-        files: Mapping[str, list[str]] = json.loads(path.read_bytes())["files"]
-        return {str(name): [str(mark) for mark in marks] for name, marks in files.items()}
+        document = json.loads(path.read_bytes())
+        files = {str(name): [str(mark) for mark in marks] for name, marks in document["files"].items()}
+        return files, {name: dict(note) for name, note in document.get("notes", {}).items()}
     except FileNotFoundError:
-        return {}
+        return {}, {}
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise FileTextError(f"{path} is no record of `skvaller install`: move it away, and run this again") from error
+        raise FileTextError(f"{path} is not a record of `skvaller install`: move it away and try again") from error
 
 
 def _make_directories(file: Path) -> None:

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 HEAD: Final = """\
-# This machine's agent. `skvaller serve --help` explains each setting, and after a change comes
-# `systemctl restart skvaller`.
+# The settings of this machine's agent; `skvaller serve --help` explains them.
+# After a change, run `systemctl restart skvaller`.
 """
 _TABLE = re.compile(r"^[ \t]*\[", re.MULTILINE)
 
@@ -30,13 +30,17 @@ def toml_value(default: object, text: str) -> object:
 
 
 def with_settings(text: str, changes: Mapping[str, object]) -> str:
-    """The text with these settings in it. Raises `FileTextError` when that cannot be done by changing single lines."""
-    before = _parse(text)
+    """The text with these settings in it, and without those that are None.
+
+    Raises `FileTextError` when that cannot be done by changing single lines.
+    """
+    before = settings_in(text)
     for name, value in changes.items():
         if before.get(name) != value:
-            text = _with_line(text, name, f"{name} = {value_text(value)}\n")
-    if _parse(text) != before | dict(changes):
-        raise FileTextError(f"set {', '.join(changes)} in it by hand, and run this again without")
+            text = _with_line(text, name, "" if value is None else f"{name} = {value_text(value)}\n")
+    if settings_in(text) != {name: value for name, value in (before | dict(changes)).items() if value is not None}:
+        edited = [name for name, value in changes.items() if before.get(name) != value]
+        raise FileTextError(f"{', '.join(edited)} cannot be changed: write each on one line, without quoting its name")
     return text
 
 
@@ -51,7 +55,8 @@ def _with_line(text: str, name: str, line: str) -> str:
     return changed + rest
 
 
-def _parse(text: str) -> dict[str, Any]:
+def settings_in(text: str) -> dict[str, Any]:
+    """The values in a settings file, as they are written. Raises `FileTextError`."""
     try:
         return parse_toml(text)
     except TOML_ERRORS as error:

@@ -1,8 +1,8 @@
 """The systemd units of a plain machine.
 
-`SERVICE` is the agent. Its settings are in a file of their own and not here. `HOSTS` leads containerd to the agent
-while that runs, and away when it stops: whoever listened on its port then would be sent the credentials for private
-images.
+`SERVICE` is the agent; its settings are in a file of their own. `HOSTS` configures the runtimes to use the agent while
+it runs, and undoes that when it stops: another process on its port would be sent the credentials for private images.
+`DOCKER_DROP_IN` has that configuration renewed whenever Docker reads its own (`mirror.runtimes.docker` says why).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "skvaller.service"
 HOSTS: Final = "skvaller-hosts.service"
+DOCKER_DROP_IN: Final = "docker.service.d/skvaller.conf"
 
 _HEAD: Final = """\
 # Made by `skvaller install`. `skvaller uninstall` removes it. For changes use `systemctl edit`.
@@ -68,7 +69,7 @@ WantedBy=multi-user.target
 """
 _HOSTS: Final = """\
 [Unit]
-Description=containerd led to Skvaller
+Description=Configure the container runtimes to use Skvaller
 BindsTo=skvaller.service
 After=skvaller.service
 
@@ -76,7 +77,8 @@ After=skvaller.service
 Type=oneshot
 RemainAfterExit=yes
 Environment=SKVALLER_CONFIG=@settings@
-ExecStart=@program@ configure
+ExecStart=@program@ configure@flags@
+ExecReload=@program@ configure@flags@
 ExecStop=@program@ cleanup --only-hosts
 NoNewPrivileges=yes
 ProtectHome=yes
@@ -86,19 +88,28 @@ PrivateDevices=yes
 [Install]
 WantedBy=skvaller.service
 """
+_DOCKER_DROP_IN: Final = f"""\
+[Service]
+ExecStartPost=-systemctl --no-block try-reload-or-restart {HOSTS}
+ExecReload=-systemctl --no-block try-reload-or-restart {HOSTS}
+"""
 
 
-def unit_texts(program: Path, settings: Path, writes: Sequence[Path] = ()) -> dict[str, str]:
-    """The text of each unit by its name. The agent may write to the directories `writes`, which have to be there."""
+def unit_texts(
+    program: Path, settings: Path, writes: Sequence[Path] = (), configure: Sequence[str] = ()
+) -> dict[str, str]:
+    """The text of each unit by its name. The agent may write to the directories `writes`, which have to be there.
+
+    `configure` has the flags of `skvaller configure`.
+    """
+    texts = {SERVICE: _SERVICE, HOSTS: _HOSTS} | ({DOCKER_DROP_IN: _DOCKER_DROP_IN} if "docker" in configure else {})
     places = {
+        "@flags@": "".join(f" {word}" for word in configure),
         "@program@": _word(program),
         "@settings@": _word(settings),
         "@writes@": "".join(f"ReadWritePaths={_word(each)}\n" for each in writes),
     }
-    return {
-        name: _HEAD + re.sub("@[a-z]+@", lambda mark: places[mark[0]], text)
-        for name, text in ((SERVICE, _SERVICE), (HOSTS, _HOSTS))
-    }
+    return {name: _HEAD + re.sub("@[a-z]+@", lambda mark: places[mark[0]], text) for name, text in texts.items()}
 
 
 def _word(path: Path) -> str:

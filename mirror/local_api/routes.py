@@ -134,6 +134,7 @@ def describe_node(
             "containerd_socket": str(settings.containerd_socket),
             "unseen_images": getattr(store, "unseen_images", ()),  # only containerd's store can miss images
             "settings": settings_state(),
+            "containerd_namespaces": settings.containerd_namespaces,
             "registry_ports": {each.registry: each.port for each in settings.registry_ports},
             "registries": rules(),
             "pin_bytes_max": settings.containerd_pin_bytes_max,

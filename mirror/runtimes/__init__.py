@@ -1,1 +1,1 @@
-"""The configuration of containerd and podman: pointed at the agent, and restored."""
+"""The configuration of containerd, Docker and podman: pointed at the agent, and restored."""

@@ -94,6 +94,10 @@ def _registry_patterns(text: str) -> tuple[str, ...]:
     return words(text.lower())
 
 
+def _own_address(text: str) -> str:
+    return text if text == AUTO else read_address(text)
+
+
 def _both_kinds(text: str) -> str:
     addresses = [read_address(each) for each in words(text)]
     if len(addresses) > 2 or len({":" in address for address in addresses}) < len(addresses):
@@ -126,8 +130,10 @@ class Settings:
         default=(),
     )
     address: str = option(
-        read_address,
-        "The address on which the agent listens for other nodes. Any address but loopback requires secret_file.",
+        _own_address,
+        "The address on which the agent listens for other nodes. Any address but loopback requires secret_file. auto: "
+        "the source address of the route to the seeds, or of the default route; when that changes, the agent exits so "
+        "that it is restarted.",
         default="127.0.0.1",
     )
     advertise_address: str = option(
@@ -277,6 +283,11 @@ class Settings:
         "and nerdctl.",
         default="k8s.io",
     )
+    docker_socket: Path | None = option(
+        read_path,
+        "The socket of Docker Engine. If it is set, Docker pulls the images that are prefetched.",
+        default=None,
+    )
     prefetch_disk_percent_max: int = option(
         read_percent,
         "Prefetching stops at this disk usage, in percent. Stay well below 85, where the kubelet starts to delete "
@@ -375,7 +386,7 @@ class Settings:
         ports += [each.port for each in self.registry_ports]
         if len(set(ports)) != len(ports):
             raise SettingsError(f"the ports must differ from each other, but are {ports}")
-        if self.secret_file is None and not ip_address(self.address).is_loopback:
+        if self.secret_file is None and (self.address == AUTO or not ip_address(self.address).is_loopback):
             raise SettingsError(
                 f"address: {self.address!r} is not allowed without a secret_file: "
                 "make one with `(umask 077; openssl rand -base64 32 > FILE)` and give it to every node"
@@ -389,7 +400,7 @@ class Settings:
             raise SettingsError("peer_certificate, peer_key and peer_authority go together: set all three, or none")
         if not self.advertise_address:
             object.__setattr__(self, "advertise_address", self.address)
-        if any(ip_address(address).is_unspecified for address in self.advertise_address.split(",")):
+        if any(each != AUTO and ip_address(each).is_unspecified for each in self.advertise_address.split(",")):
             raise SettingsError(
                 f"advertise_address: {self.advertise_address!r} reaches no node; give the address of this one"
             )

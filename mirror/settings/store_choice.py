@@ -35,14 +35,18 @@ async def choose_store(settings: Settings) -> tuple[str, str]:
     """The store to use, and why; the reason is empty when the operator chose."""
     if settings.store != AUTO:
         return settings.store, ""
-    for name in ("layout_dir", "layout_bytes_max"):
-        if getattr(settings, name) != _DEFAULTS[name]:
-            return LAYOUT, f"{name} is set"
+    if name := wants_layout(settings):
+        return LAYOUT, f"{name} is set"
     if has_blobs(settings.layout_dir):
         return LAYOUT, f"{settings.layout_dir} has images from before"
     if await _has_images(settings.containerd_socket) or await _comes(settings.containerd_socket):
         return CONTAINERD, f"it runs at {settings.containerd_socket}"
     return LAYOUT, f"no containerd with images answers at {settings.containerd_socket}"
+
+
+def wants_layout(settings: Settings) -> str:
+    """The name of a setting by which the operator asks for the layout; "" if none does."""
+    return next((name for name in ("layout_dir", "layout_bytes_max") if getattr(settings, name) != _DEFAULTS[name]), "")
 
 
 def has_blobs(directory: Path) -> bool:

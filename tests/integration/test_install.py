@@ -67,7 +67,7 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
             await start_containerd(machine, registry)
             before.append(await files(machine))
         plan = await first.run(f"{SKVALLER} install --dry-run")
-        assert f"begin a cluster of its own, and others would reach it at {first.node.address}" in plan
+        assert f"start a new cluster, and others would reach it at {first.node.address}" in plan
         assert "--restart-containerd" in plan
         assert await files(first) == before[0]
 
@@ -161,7 +161,7 @@ async def test_what_others_made_or_changed_stays_and_is_named(lab: Lab) -> None:
         await start_containerd(machine, registry)
         await machine.run("mkdir /etc/skvaller; umask 022; openssl rand -base64 32 > /etc/skvaller/secret")
         secret = machine.path("/etc/skvaller/secret").read_text()
-        assert "another secret already" in await refused(
+        assert "already holds another secret" in await refused(
             machine, f"openssl rand -base64 32 | {SKVALLER} install --secret-file -"
         )
         # It is the same secret, whatever stands around it.
@@ -169,7 +169,7 @@ async def test_what_others_made_or_changed_stays_and_is_named(lab: Lab) -> None:
         unit = machine.path("/etc/systemd/system/skvaller.service")
         unit.write_text("[Service]\nExecStart=/bin/true\n")
         before = await files(machine)
-        assert "skvaller.service: it is there" in await refused(machine, f"{SKVALLER} install")
+        assert "skvaller.service: it exists" in await refused(machine, f"{SKVALLER} install")
         assert await files(machine) == before
         unit.unlink()
         # A run that is interrupted at any moment can be repeated.
@@ -188,6 +188,35 @@ async def test_what_others_made_or_changed_stays_and_is_named(lab: Lab) -> None:
         assert "left: /etc/skvaller/skvaller.toml" in said
         assert machine.path("/etc/skvaller/secret").read_text() == secret
         assert await machine.run("ls /etc/skvaller") == "secret\nskvaller.toml\n"
+
+
+async def test_the_agent_follows_the_address_of_its_machine(lab: Lab) -> None:
+    [node] = await lab.add_machines(1)
+    async with booted(node) as machine:
+        assert await machine.run(f"{SKVALLER} install --dry-run | true") == "", "a closed pipe is no error"
+        assert "does not have the address" in await refused(machine, f"{SKVALLER} install --address 192.0.2.7")
+        await machine.run(f"{SKVALLER} install || true")
+        # To IPv6 alone, where the kernel prefers a temporary address for outgoing connections.
+        await machine.run(
+            "echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr && ip address add fd00::7/64 dev eth0 nodad mngtmpaddr "
+            "&& ip route add default via fd00::1"
+        )
+        temporary = "ip route get 2001:db8::1 | grep 'src fd00:' | grep -v 'src fd00::7 '"
+        await eventually(partial(works, machine, temporary), 20)
+        await machine.run("ip -4 address flush dev eth0")
+        await eventually(partial(works, machine, "curl --fail --silent 'http://[fd00::7]:29994/metrics'"), 90)
+
+
+async def test_the_password_of_a_seeds_url_is_neither_printed_nor_readable(lab: Lab) -> None:
+    [node] = await lab.add_machines(1)
+    async with booted(node) as machine:
+        await machine.run("mkdir /tmp/none && mount --bind /tmp/none /run/systemd && openssl rand -base64 32 > /tmp/s")
+        mode = "stat --format=%a /etc/skvaller/skvaller.toml"
+        install = f"{SKVALLER} install --secret-file /tmp/s --seeds http://me:hunter2@{node.address}:1/seeds"
+        assert "hunter2" not in await machine.run(f"{install} --dry-run && {install}")
+        assert await machine.run(mode) == "600\n"
+        await machine.run(f"{SKVALLER} install --seeds {node.address}:29993")
+        assert await machine.run(mode) == "600\n", "permissions are never added"
 
 
 async def test_without_systemd_it_prints_the_command_that_starts_the_agent(lab: Lab) -> None:

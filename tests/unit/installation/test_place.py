@@ -26,7 +26,7 @@ def test_a_program_that_others_can_change_is_refused(tmp_path: Path, monkeypatch
     monkeypatch.setattr(place.sys, "executable", str(program))
     monkeypatch.setattr(place.sys, "prefix", str(program))
     monkeypatch.setattr(place.sys, "base_prefix", str(program))
-    assert place.trouble_with(program) == f"others than root can change {program}"
+    assert place.trouble_with(program) == f"users other than root can change {program}"
 
 
 def test_the_address_is_the_one_that_leads_to_the_seed() -> None:

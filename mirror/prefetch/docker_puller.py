@@ -1,0 +1,84 @@
+"""Prefetching on a Docker host: Docker pulls the image, with either of its stores, and reports the images in use."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from mirror.cluster.keys import Use
+from mirror.errors import UnavailableError, without_credentials
+from mirror.oci import Digest, InvalidReferenceError, image_name, parse_image_name
+from mirror.prefetch.pullers import PullFailedError
+from mirror.runtimes.docker_config import dockerd_arguments
+from mirror.runtimes.docker_engine import Docker, DockerError
+from mirror.ticks import to_tick
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+    from pathlib import Path
+    from typing import NoReturn
+
+    from mirror.prefetch.credentials import Login
+
+POLL_S: Final = 10.0
+"""How often the running containers are listed."""
+REASON_CHARACTERS_MAX: Final = 300
+
+
+class DockerPuller:
+    """A `Puller` that uses the engine at `socket`. `runtime_pulls` is called before Docker is told to pull."""
+
+    disk_factor = 3.0
+    """The compressed layer stays beside the unpacked one: in containerd, or in the agent's own store."""
+
+    def __init__(self, socket: Path, runtime_pulls: Callable[[], None]) -> None:
+        self._docker = Docker(socket)
+        self._runtime_pulls = runtime_pulls
+
+    async def directory(self) -> Path:
+        """Docker's data root."""
+        return (await self._docker.engine()).root
+
+    async def has(self, image: str) -> bool:
+        """Whether `docker run` finds it."""
+        return await self._docker.repo_digests(image) is not None
+
+    async def pull(self, image: str, login: Login | None) -> None:
+        """Do `docker pull`."""
+        registry = parse_image_name(image)[0].registry
+        auth = {"username": login.username, "password": login.password, "serveraddress": registry} if login else None
+        self._runtime_pulls()
+        try:
+            await self._docker.pull(image, auth)
+        except DockerError as error:
+            raise PullFailedError(f"Docker says: {without_credentials(str(error))[:REASON_CHARACTERS_MAX]}") from error
+
+    async def drop_leftovers(self, wanted: Collection[str]) -> None:
+        """Nothing: Docker cleans up after a cancelled pull."""
+
+
+async def watch_containers(socket: Path, used: Callable[[frozenset[Use]], None]) -> NoReturn:
+    """Call `used` with the images of the running containers whenever they change."""
+    docker = Docker(socket)
+    known = None
+    while True:
+        with suppress(UnavailableError):
+            # A connection would make systemd start a Docker that the operator has stopped.
+            running = set() if dockerd_arguments() is None else await docker.running()
+            if running != known:
+                found = [use_of(name, await docker.repo_digests(image) or ()) for name, image in running]
+                used(frozenset(filter(None, found)))
+                known = running
+        await asyncio.sleep(to_tick(POLL_S))
+
+
+def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
+    """The image that a container was started with; None if it did not come from that name's repository."""
+    with suppress(InvalidReferenceError):
+        repository, _ = parse_image_name(name)
+        for each in repo_digests:
+            origin, digest = parse_image_name(each)
+            if origin == repository and isinstance(digest, Digest):
+                return Use(image_name(name), digest)
+    return None

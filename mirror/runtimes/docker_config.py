@@ -1,0 +1,100 @@
+"""How the Docker daemon of this machine is configured: daemon.json, and the flags of the dockerd that runs.
+
+Docker's socket is not used here, because systemd would start a stopped Docker for the first connection.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any, Final
+
+from mirror.runtimes.atomic_files import FileTextError, read
+from mirror.settings.plain_text import BYTE_ORDER_MARK
+
+DAEMON_JSON: Final = Path("/etc/docker/daemon.json")
+PID_FILE: Final = Path("/run/docker.pid")
+MIRRORS: Final = "registry-mirrors"
+INSECURE: Final = "insecure-registries"
+
+
+@dataclass(frozen=True, slots=True)
+class DockerConfig:
+    """`file` is the daemon.json in use. `mirrors` are Docker Hub's, without a slash at the end.
+
+    `mirror_flag`: dockerd has `--registry-mirror`, so it would refuse to start with that setting in its file too.
+    """
+
+    file: Path = DAEMON_JSON
+    mirrors: tuple[str, ...] = ()
+    insecure: tuple[str, ...] = ()
+    mirror_flag: bool = False
+    containerd_socket: Path | None = None
+
+    @property
+    def insecure_names(self) -> list[str]:
+        """The insecure registries that are given by name. Docker ignores a scheme there."""
+        return [each.rpartition("://")[2] for each in self.insecure if "/" not in each.rpartition("://")[2]]
+
+    @property
+    def insecure_networks(self) -> list[str]:
+        """Those that are given as networks, except loopback, which is always insecure."""
+        networks = []
+        for each in self.insecure:
+            with suppress(ValueError):
+                if "/" in each and not ip_network(each, strict=False).is_loopback:
+                    networks.append(each)
+        return networks
+
+
+def dockerd_arguments() -> list[str] | None:
+    """The command line of this machine's dockerd; None if none runs."""
+    pid_file = PID_FILE
+    with suppress(FileTextError, OSError):
+        pid_file = Path(str(parse_daemon_json(read(DAEMON_JSON)).get("pidfile") or PID_FILE))
+    try:
+        words = Path(f"/proc/{int(pid_file.read_bytes())}/cmdline").read_text(errors="replace").split("\0")
+    except (OSError, ValueError):
+        return None
+    return words[1:] if "dockerd" in words[0] else None
+
+
+def read_config(arguments: list[str] | None) -> DockerConfig:
+    """What a dockerd with these `arguments` is configured with. Raises `FileTextError` and `OSError`."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--config-file", type=Path, default=DAEMON_JSON)
+    parser.add_argument("--containerd")
+    for flag in ("--registry-mirror", "--insecure-registry"):
+        parser.add_argument(flag, action="append", default=[])
+    flags, _ = parser.parse_known_args(arguments or [])
+    try:
+        document = parse_daemon_json(read(flags.config_file))
+    except FileTextError as error:
+        raise FileTextError(f"{flags.config_file}: {error}") from error
+    socket = flags.containerd or document.get("containerd")
+    return DockerConfig(
+        file=flags.config_file,
+        mirrors=tuple(each.rstrip("/") for each in (*flags.registry_mirror, *(document.get(MIRRORS) or ()))),
+        insecure=(*flags.insecure_registry, *(document.get(INSECURE) or ())),
+        mirror_flag=bool(flags.registry_mirror),
+        containerd_socket=Path(str(socket)) if socket else None,
+    )
+
+
+def parse_daemon_json(text: str | None) -> dict[str, Any]:
+    """The settings in the text of a daemon.json, which may be empty or missing. Raises `FileTextError`."""
+    try:
+        document = json.loads((text or "").removeprefix(BYTE_ORDER_MARK).strip() or "{}")
+    except (ValueError, RecursionError) as error:
+        raise FileTextError(f"it is not valid JSON: {error}") from error
+    if not isinstance(document, dict):
+        raise FileTextError("it is not a JSON object")
+    for key in (MIRRORS, INSECURE):
+        values = document.get(key)
+        if values is not None and not (isinstance(values, list) and all(isinstance(each, str) for each in values)):
+            raise FileTextError(f'"{key}" must be a list of strings')
+    return document

@@ -1,0 +1,19 @@
+"""Which image a container of Docker uses. Pulls are in `tests/integration/test_docker.py`."""
+
+from __future__ import annotations
+
+from mirror.cluster.keys import Use
+from mirror.oci import Digest
+from mirror.prefetch.docker_puller import use_of
+
+ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
+
+
+def test_the_digest_is_that_of_the_repository_that_the_container_names() -> None:
+    digests = [f"quay.io/library/nginx@{ONE}", f"nginx@{TWO}"]
+    assert use_of("nginx:1.27", digests) == Use("docker.io/library/nginx:1.27", Digest.parse(TWO))
+
+
+def test_an_image_that_was_built_here_or_is_named_by_its_id_is_not_reported() -> None:
+    assert use_of("mine:latest", []) is None
+    assert use_of(ONE, [f"nginx@{TWO}"]) is None

@@ -1,0 +1,147 @@
+"""Docker's own registry settings survive the mirror. `tests/integration/test_docker.py` has the real engines."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from mirror.errors import UnavailableError
+from mirror.runtimes import docker
+from mirror.runtimes.atomic_files import Action, FileTextError, rehearsal
+from mirror.runtimes.docker_config import DockerConfig, parse_daemon_json, read_config
+from mirror.runtimes.docker_engine import Docker, DockerError, Engine
+from mirror.runtimes.existing_hosts import take_over
+from mirror.settings.toml_lines import parse_toml
+
+MIRROR = "http://127.0.0.1:29990"
+
+
+def tree(directory: Path) -> dict[Path, bytes | None]:
+    return {each: each.read_bytes() if each.is_file() else None for each in directory.rglob("*")}
+
+
+def hosts(root: Path, name: str) -> dict:
+    return parse_toml((root / name / "hosts.toml").read_text())
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        DockerConfig(),
+        DockerConfig(insecure=("a.test:5000", "http://b.test")),
+        DockerConfig(insecure=("10.0.0.0/8", "a.test:5000")),
+        DockerConfig(mirrors=("https://cache.test",)),
+    ],
+)
+@pytest.mark.parametrize("earlier", [None, DockerConfig(), DockerConfig(insecure=("c.test:5000",))])
+def test_a_second_run_changes_nothing_and_cleanup_leaves_no_trace(tmp_path: Path, config, earlier) -> None:
+    root = tmp_path / "certs.d"
+    with rehearsal():
+        docker.configure(config, MIRROR, root=root)
+    assert not tree(tmp_path)
+    if earlier:
+        docker.configure(earlier, MIRROR, root=root)
+    assert not any(change.failed for change in docker.configure(config, MIRROR, root=root))
+    assert {change.action for change in docker.configure(config, MIRROR, root=root)} == {Action.UNCHANGED}
+    assert not (root / "c.test:5000").exists()
+    docker.cleanup(root)
+    # The file that remembers having created the root may have gone with the earlier settings.
+    assert tree(tmp_path).keys() <= ({root} if earlier else set())
+
+
+def test_certificates_stay_in_use_for_docker_and_the_agent(tmp_path: Path) -> None:
+    directory = tmp_path / "corp.test:5000"
+    directory.mkdir()
+    for name in ("ca.crt", "me.cert", "me.key"):
+        (directory / name).write_text(name)
+    before = tree(tmp_path)
+    docker.configure(DockerConfig(), MIRROR, root=tmp_path)
+    assert list(hosts(tmp_path, directory.name)["host"]) == [MIRROR, "https://corp.test:5000"]
+    itself = take_over(tmp_path, 29990)[directory.name].itself
+    assert (itself.url, itself.ca_files) == ("https://corp.test:5000", (directory / "ca.crt",))
+    assert itself.client_certificates == ((directory / "me.cert", directory / "me.key"),)
+    docker.cleanup(tmp_path)
+    assert tree(tmp_path) == before
+
+
+def test_other_mirrors_of_docker_hub_come_after_the_agent_which_never_asks_itself(tmp_path: Path) -> None:
+    config = DockerConfig(mirrors=("http://127.0.0.1:29996", "https://cache.test"))
+    docker.configure(config, MIRROR, [29996], root=tmp_path)
+    assert list(hosts(tmp_path, "docker.io")["host"]) == [MIRROR, "https://cache.test"]
+    assert [each.url for each in take_over(tmp_path, 29990)["docker.io"].mirrors] == ["https://cache.test"]
+
+
+def test_with_an_insecure_network_only_named_registries_use_the_mirror(tmp_path: Path) -> None:
+    docker.configure(DockerConfig(insecure=("127.0.0.0/8",)), MIRROR, root=tmp_path)
+    assert [each.name for each in tmp_path.iterdir()] == ["_default"]
+    docker.configure(DockerConfig(insecure=("10.0.0.0/8", "a.test:5000")), MIRROR, root=tmp_path)
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["a.test:5000", "docker.io"]
+    assert hosts(tmp_path, "a.test:5000")["server"] == "http://a.test:5000"
+
+
+def test_a_hosts_toml_of_the_operator_is_not_replaced(tmp_path: Path) -> None:
+    (tmp_path / "a.test:5000").mkdir()
+    (tmp_path / "a.test:5000/hosts.toml").write_text('server = "https://b.test"\n')
+    docker.configure(DockerConfig(insecure=("a.test:5000",)), MIRROR, root=tmp_path)
+    assert hosts(tmp_path, "a.test:5000")["server"] == "https://b.test"
+
+
+def test_flags_of_dockerd_count_beside_its_file(tmp_path: Path) -> None:
+    file = tmp_path / "other.json"
+    file.write_text('\ufeff{"insecure-registries": ["a.test:5000"]}\r\n')
+    config = read_config(["-H", "fd://", f"--config-file={file}", "--registry-mirror", "https://cache.test/", ""])
+    assert config == DockerConfig(file, ("https://cache.test",), ("a.test:5000",), mirror_flag=True)
+
+
+JSON = st.recursive(
+    st.none() | st.integers() | st.text(max_size=5),
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.dictionaries(st.sampled_from(["registry-mirrors", "insecure-registries", "x"]), inner)
+    ),
+    max_leaves=6,
+)
+
+
+@settings(derandomize=True, max_examples=100, deadline=None)
+@given(JSON.map(json.dumps) | st.text(max_size=20))
+def test_any_daemon_json_is_refused_or_has_lists_of_strings(text: str) -> None:
+    with suppress(FileTextError):
+        document = parse_daemon_json(text)
+        for key in ("registry-mirrors", "insecure-registries"):
+            assert all(isinstance(each, str) for each in document.get(key) or ())
+
+
+@pytest.mark.parametrize(
+    ("version", "containerd_store", "expected"),
+    [("27.5.1", True, False), ("28.0.0", True, True), ("29.1.0", False, False), ("dev", True, True)],
+)
+def test_only_the_containerd_store_since_28_reads_hosts_toml(version, containerd_store, expected) -> None:
+    assert Engine(version, containerd_store).reads_hosts_toml is expected
+
+
+@pytest.mark.parametrize(
+    ("answer", "error", "words"),
+    [
+        (b'HTTP/1.0 200 OK\r\n\r\n{}\r\n{"errorDetail":{"message":"no space"}}\r\n', DockerError, "no space"),
+        (b'HTTP/1.0 404 Not Found\r\n\r\n{"message":"not found"}\n', DockerError, "not found"),
+        (b"HTTP/1.0 500 Error\r\n\r\n", UnavailableError, "500"),
+        (b"HTTP/1.0 200 OK\r\n\r\n<html>", UnavailableError, "does not answer"),
+        (b"", UnavailableError, "does not answer"),
+    ],
+)
+async def test_a_pull_that_fails_raises(tmp_path: Path, answer: bytes, error, words: str) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(answer)
+        writer.close()
+
+    async with await asyncio.start_unix_server(serve, tmp_path / "s"):
+        with pytest.raises(error, match=words):
+            await Docker(tmp_path / "s").pull("app:v1")
