@@ -22,6 +22,7 @@ class Runtime:
     """Who answers at the runtime's socket: its version (empty: unknown), and whether it has a CRI plugin for pods.
 
     `has_igzip` says whether it finds that program; None when its process cannot be inspected, as from a pod.
+    `snapshotter` is the one that it reports for pods; empty if it does not.
     """
 
     socket: Path
@@ -30,6 +31,7 @@ class Runtime:
     serves_pods: bool = False
     error: str = ""
     has_igzip: bool | None = None
+    snapshotter: str = ""
 
 
 @dataclass(frozen=True, slots=True)

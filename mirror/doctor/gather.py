@@ -167,7 +167,17 @@ async def _ask_runtime(socket: Path, agent_url: str | None, hosts: Sequence[Host
             return found, Probe(None, "containerd has no CRI plugin")
         except UnavailableError as error:
             return replace(found, error=str(error)), Probe(None, "containerd does not answer")
-    return replace(found, serves_pods=True), probe
+    return replace(found, serves_pods=True, snapshotter=await _ask_snapshotter(socket)), probe
+
+
+async def _ask_snapshotter(socket: Path) -> str:
+    """The snapshotter for pods. This also works from a pod, where containerd's configuration cannot be read."""
+    from mirror.stores.containerd.unpacking import PODS, connect  # noqa: PLC0415
+
+    with suppress(UnavailableError):
+        async with connect(socket, PODS) as containerd:
+            return (await containerd.default_snapshotter()).name
+    return ""
 
 
 async def _probe(

@@ -77,5 +77,5 @@ def check_igzip(facts: Facts) -> Iterator[Finding]:
 
 
 def _remote_snapshotters(facts: Facts) -> list[str]:
-    names = facts.config.snapshotters if facts.config else ()
+    names = (facts.runtime.snapshotter, *(facts.config.snapshotters if facts.config else ()))
     return [product for word, product in REMOTE_SNAPSHOTTERS.items() if any(word in name for name in names)]

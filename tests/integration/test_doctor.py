@@ -238,6 +238,16 @@ async def test_igzip_is_looked_for_on_the_path_of_containerd(lab: Lab, tmp_path:
     assert has_igzip(node.socket) is installed
 
 
+async def test_a_snapshotter_that_downloads_layers_is_found_without_the_configuration(lab: Lab) -> None:
+    (node,) = await lab.add_nodes(1)
+    proxy = f'[proxy_plugins.soci]\ntype = "snapshot"\naddress = "{node.directory}/soci.sock"\n'
+    file = node.directory / "config.toml"
+    file.write_text(file.read_text().replace(f"[{IMAGES}]", f'{proxy}[{IMAGES}]\nsnapshotter = "soci"'))
+    await change(node, f"[{OLDER}.containerd]", f'[{OLDER}.containerd]\nsnapshotter = "soci"')
+    _, findings = await doctor(node, "--containerd-socket", str(node.socket), "--containerd-config", "/nowhere")
+    assert "SOCI" in findings["snapshotter"][0]["what"]
+
+
 async def test_a_containerd_without_its_cri_plugin_is_told(lab: Lab) -> None:
     (node,) = await lab.add_nodes(1)
     await node.containerd.stop()
