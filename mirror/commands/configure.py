@@ -61,7 +61,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         action="append",
         default=[],
         metavar="NAME[=URL]",
-        help="containerd: also create a directory for this registry; URL is its address, if that is not "
+        help="containerd, Docker: also create a directory for this registry; URL is its address, if that is not "
         "https://NAME. podman: use the mirror for this registry. May be repeated",
     )
     configure.add_argument(
@@ -132,7 +132,7 @@ def _configure(options: argparse.Namespace) -> int:
     if "containerd" in runtimes:
         changes += _configure_containerd(options, registries, mode)
     if "docker" in runtimes:
-        changes += configure_docker(options.mirror, ports, mode)
+        changes += configure_docker(options.mirror, ports, mode, registries)
     if "podman" in runtimes:
         names = [*registries, *(each.registry for each in ports)]
         if not names:
@@ -141,14 +141,17 @@ def _configure(options: argparse.Namespace) -> int:
     return _report(changes)
 
 
-def configure_docker(mirror: str, ports: Sequence[RegistryPort], mode: Mode) -> list[Change]:
+def configure_docker(
+    mirror: str, ports: Sequence[RegistryPort], mode: Mode, registries: Mapping[str, str | None]
+) -> list[Change]:
     """Do what `configure --runtime docker` does."""
     from mirror.runtimes import docker
     from mirror.runtimes.atomic_files import Change, FileTextError
     from mirror.runtimes.docker_config import dockerd_arguments, read_config
 
     try:
-        return docker.configure(read_config(dockerd_arguments()), mirror, [each.port for each in ports], mode)
+        config = read_config(dockerd_arguments())
+        return docker.configure(config, mirror, [each.port for each in ports], mode, registries=registries)
     except FileTextError as error:
         return [Change(docker.CERTS_DIR, Action.FAILED, str(error))]
 

@@ -204,11 +204,18 @@ def _plan(settings: Settings) -> str:
 
 def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
     """The flags with which `skvaller configure` runs at each start of the agent."""
-    if machine.docker is None:
-        return []
-    flags = ["--runtime", "docker", *([] if machine.docker_only else ["--runtime", "containerd"])]
-    ports = ",".join(map(str, settings.registry_ports))
-    return [*flags, "--registry-ports", ports] if ports else flags
+    flags = [word for name, url in _own_registries(settings).items() for word in ("--registry", f"{name}={url}")]
+    if machine.docker is not None:
+        flags += ["--runtime", "docker", *([] if machine.docker_only else ["--runtime", "containerd"])]
+        flags += ["--registry-ports", ",".join(map(str, settings.registry_ports))] if settings.registry_ports else []
+    return flags
+
+
+def _own_registries(settings: Settings) -> dict[str, str]:
+    """The registry of pushed images is the agent itself: the runtime must not look for it in the DNS."""
+    from mirror.push.names import REGISTRY
+
+    return {REGISTRY: url_of(settings.client_address, settings.client_port)} if settings.push else {}
 
 
 def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:
@@ -349,7 +356,7 @@ def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record
         if hub not in engine.mirrors and not steps.failed:
             _reload_docker(steps, lambda mirrors: hub in mirrors, reload=reload)
     mirror = url_of(settings.client_address, settings.client_port)
-    steps.show(*configure_docker(mirror, settings.registry_ports, Mode.PREPEND))
+    steps.show(*configure_docker(mirror, settings.registry_ports, Mode.PREPEND, _own_registries(settings)))
 
 
 def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:

@@ -18,7 +18,7 @@ from mirror.installation.detection import inspect_machine
 from mirror.local_api.client import AgentError, ask_agent
 from mirror.oci import DOCKER_HUB
 from mirror.runtimes import docker
-from mirror.runtimes.atomic_files import Action, FileTextError, rehearsal
+from mirror.runtimes.atomic_files import Action, FileTextError, read, rehearsal
 from mirror.runtimes.docker_engine import HOSTS_TOML_SINCE, SOCKET, Docker
 from mirror.settings.store_choice import CONTAINERD
 
@@ -70,10 +70,18 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
     try:
         with rehearsal():
             changes = docker.configure(machine.docker_config, agent_url, list(agent["registry_ports"].values()))
+        outdated = tuple(each for each in changes if _matters(each, agent_url))
         asked = await _probe(agent_url, f"{name}{secrets.token_hex(8)}:probe")
-    except (AgentError, OSError) as error:
+    except (AgentError, FileTextError, OSError) as error:
         return DockerFacts(machine, error=str(error))
-    return DockerFacts(machine, asked, outdated=tuple(each for each in changes if each.action is not Action.UNCHANGED))
+    return DockerFacts(machine, asked, outdated=outdated)
+
+
+def _matters(change: Change, agent_url: str) -> bool:
+    """A file that lists the mirror, and was only written with other options of `configure`, is not out of date."""
+    if change.action is Action.CHANGED and not change.detail:
+        return agent_url not in (read(change.path) or "")
+    return change.action is not Action.UNCHANGED
 
 
 async def _probe(agent_url: str, image: str) -> bool:

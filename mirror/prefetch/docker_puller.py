@@ -11,7 +11,7 @@ from mirror.errors import UnavailableError, without_credentials
 from mirror.oci import Digest, InvalidReferenceError, image_name, parse_image_name
 from mirror.prefetch.pullers import PullFailedError
 from mirror.runtimes.docker_config import dockerd_arguments
-from mirror.runtimes.docker_engine import Docker, DockerError
+from mirror.runtimes.docker_engine import SOCKET, Docker, DockerError
 from mirror.ticks import to_tick
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ class DockerPuller:
     """The compressed layer stays beside the unpacked one: in containerd, or in the agent's own store."""
 
     def __init__(self, socket: Path, runtime_pulls: Callable[[], None]) -> None:
+        self._socket = socket
         self._docker = Docker(socket)
         self._runtime_pulls = runtime_pulls
 
@@ -42,6 +43,8 @@ class DockerPuller:
 
     async def has(self, image: str) -> bool:
         """Whether `docker run` finds it."""
+        if _is_stopped(self._socket):
+            raise UnavailableError("Docker is not running")
         return await self._docker.repo_digests(image) is not None
 
     async def pull(self, image: str, login: Login | None) -> None:
@@ -64,8 +67,7 @@ async def watch_containers(socket: Path, used: Callable[[frozenset[Use]], None])
     known = None
     while True:
         with suppress(UnavailableError):
-            # A connection would make systemd start a Docker that the operator has stopped.
-            running = set() if dockerd_arguments() is None else await docker.running()
+            running = set() if _is_stopped(socket) else await docker.running()
             if running != known:
                 found = [use_of(name, await docker.repo_digests(image) or ()) for name, image in running]
                 used(frozenset(filter(None, found)))
@@ -82,3 +84,8 @@ def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
             if origin == repository and isinstance(digest, Digest):
                 return Use(image_name(name), digest)
     return None
+
+
+def _is_stopped(socket: Path) -> bool:
+    """Whether the machine's Docker is stopped. It must stay so, and systemd would start it for a connection."""
+    return socket == SOCKET and dockerd_arguments() is None

@@ -55,9 +55,14 @@ def configure(
     mirror: str,
     own_ports: Collection[int] = (),
     mode: containerd.Mode = containerd.Mode.PREPEND,
+    *,
+    registries: Mapping[str, str | None] | None = None,
     root: Path = CERTS_DIR,
 ) -> list[Change]:
-    """Write the files; one result for each. `mirror` is the agent's URL, and `own_ports` are its `registry_ports`."""
+    """Write the files; one result for each. `mirror` is the agent's URL, and `own_ports` are its `registry_ports`.
+
+    `registries` get a directory of their own, as in `containerd.ConfigureOptions`.
+    """
     hosts = (urlsplit(mirror).netloc.rpartition(":")[0], "localhost")
     ours = {mirror.rstrip("/"), *(f"http://{host}:{port}" for host in hosts for port in own_ports)}
     others = [each for each in config.mirrors if each not in ours]
@@ -66,7 +71,8 @@ def configure(
     translated = [guarded(file, partial(_translate, file, text)) for file, text in texts.items()]
     gone = {each.path.parent.name for each in translated if each.action is Action.REMOVED} - {DOCKER_HUB}
     named = dict.fromkeys(name for name in names if config.insecure_networks and name not in gone)
-    changes = containerd.configure(containerd.ConfigureOptions(root, mirror, named, mode, only_named=bool(named)))
+    options = containerd.ConfigureOptions(root, mirror, {**named, **(registries or {})}, mode, only_named=bool(named))
+    changes = containerd.configure(options)
     by_file = {change.path: change for change in changes}
     return list((by_file | {each.path: each for each in translated if each.action is not Action.UNCHANGED}).values())
 
