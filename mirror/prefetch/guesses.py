@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
+from mirror.cluster.updates import ANNOUNCED_S
 from mirror.oci import parse_image_name
 
 if TYPE_CHECKING:
@@ -73,6 +74,8 @@ class Guesses:
         same = [each for each in earlier if each.digest == digest]
         if same and same[-1].outcome is Outcome.OPEN:
             same[-1].heard_at = now
+            return []
+        if same and same[-1].heard_at > now - 2 * ANNOUNCED_S:  # it was just replaced, and is still announced
             return []
         if (repository, update.old) not in self._in_use or (repository, digest) in self._in_use:
             return []

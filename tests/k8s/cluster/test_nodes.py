@@ -19,6 +19,7 @@ import yaml
 
 from mirror.seeds.election import LEASE_DURATION_S
 from tests.integration.agents import eventually
+from tests.integration.test_prefetch import staged
 from tests.k8s.cluster.build import coredns
 from tests.k8s.cluster.nodes import (
     CERTS_D,
@@ -461,6 +462,60 @@ async def test_pods_start_without_a_pull_after_prefetch_and_a_new_node_is_warm_b
     assert app.name in await new.node.images()
     await cluster.deployed(3)
     assert await pulls() == ["Pulled"] * 3
+    await cluster.uninstall()
+
+
+async def test_the_later_nodes_of_a_daemon_sets_rollout_have_the_image_unpacked_before_their_pod_comes(
+    start_cluster: Start, tmp_path: Path
+) -> None:
+    cluster = await start_cluster(3, as_installed=False)
+    plane, registry = cluster.plane, cluster.registry
+    values = {
+        "seeding.service": False,
+        "seeds[0]": f"{cluster.nodes[0].node.address}:29993",
+        "prefetch.rollouts": "true",
+        "prefetch.diskPercentMax": 100,
+    }
+    await cluster.install(**values)
+    await cluster.rolled_out()
+    old, new = [await publish_runnable(registry, f"lib/app:{each}", [20 * MEGABYTE], tmp_path / each) for each in "12"]
+    labels = {"app": "tests"}
+    containers = [{"name": "main", "image": old.name, "command": [str(SLEEP), "infinity"]}]
+    pod = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers}
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    # The pause for readiness also lets the agents see the old containers, and the nodes become quiet.
+    spec = {"selector": {"matchLabels": labels}, "template": template, "minReadySeconds": 20}
+    metadata = {"name": "tests", "namespace": "default"}
+    await plane.create({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec})
+
+    async def available(image: str) -> bool:
+        status = (await plane.get("daemonset", "tests", "default")).get("status", {})
+        return status.get("numberAvailable") == 3 and len(await nodes_with(image)) == 3
+
+    async def nodes_with(image: str) -> set[str]:
+        pods = [each["spec"] for each in (await plane.get("pods", namespace="default"))["items"]]
+        return {each.get("nodeName") for each in pods if each["containers"][0]["image"] == image}
+
+    async def staged_on() -> set[str]:
+        return {each.name for each in cluster.nodes if await staged(each.node) == [new.pinned]}
+
+    async def later_nodes_are_ahead() -> bool:
+        return len(ahead := await staged_on()) == 2 and ahead == await nodes_with(old.name)
+
+    async def nothing_is_staged() -> bool:
+        return not await staged_on()
+
+    await eventually(lambda: available(old.name), START_S_MAX)
+    registry.forget()
+    await plane.kubectl("set", "image", "daemonset/tests", f"main={new.name}")
+    await eventually(later_nodes_are_ahead, START_S_MAX)
+    await eventually(lambda: available(new.name), START_S_MAX)
+    pages = [
+        await run("curl", "--silent", f"http://{each.node.address}:{METRICS_PORT}/metrics") for each in cluster.nodes
+    ]
+    assert sum('skvaller_rollout_guesses_total{result="hit"} 1' in page for page in pages) == 2
+    assert sum(registry.bytes_sent(digest) for digest in new.layers()) <= COPIES_MAX * new.size()
+    await eventually(nothing_is_staged, START_S_MAX)
     await cluster.uninstall()
 
 

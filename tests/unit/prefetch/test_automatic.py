@@ -144,3 +144,14 @@ async def test_a_copy_that_was_fetched_and_is_not_whole_is_left_alone():
         stage.wishes.ends(wish.image, seconds=1)
         await asyncio.sleep(0.05)
         assert stage.wishes.get(wish.image).state is State.DONE
+
+
+async def test_a_copy_is_needed_while_the_other_nodes_have_too_few():
+    stage = Stage(1, prefetch_copies=2)
+    parts, name = [content_key(APP.digest), content_key(LAYER)], f"app.test/lib/app@{APP.digest}"
+    for node in (stage.node, stage.cluster.nodes["old-0"]):
+        node.add_all(parts)
+    async with stage.running():
+        await until(lambda: stage.automatic.is_needed(name))
+        stage.cluster.add("other", zone="another").add_all(parts)
+        await until(lambda: stage.automatic.is_needed(name) is None)

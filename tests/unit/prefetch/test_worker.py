@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from mirror.content.source import Request
 from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import parse_image_name
+from mirror.oci import Digest, Kind, parse_image_name
 from mirror.prefetch import worker as worker_module
 from mirror.prefetch.arrivals import Arrived
 from mirror.prefetch.pods import PodPulls
@@ -23,6 +24,8 @@ from mirror.prefetch.worker import Surroundings, Worker
 from tests.unit.prefetch.test_pods import answer
 
 IMAGE = "registry.test/lib/app:v1"
+DIGEST = Digest.of(b"app")
+PINNED = f"registry.test/lib/app@{DIGEST}"
 WITHIN_S = 5.0
 
 
@@ -62,6 +65,15 @@ class Images:
         self.dropped += 1
 
 
+class Staged(Images):
+    """The same for images that are staged."""
+
+    async def expire(self, *, disk_full):
+        if disk_full:
+            self.there.clear()
+        return bool(self.there)
+
+
 @dataclass
 class Limits:
     prefetch_disk_percent_max: int = 100
@@ -84,6 +96,9 @@ class Scene:
     def __init__(self, tmp_path):
         self.wishes = Wishes(time.monotonic)
         self.images = Images(tmp_path)
+        self.staged = Staged(tmp_path)
+        self.registry_away = self.protected = False
+        self.asked = 0
         self.pods = PodPulls(time.monotonic, quiet_s=0.3)
         self.limits = Limits()
         self.counted = Counted()
@@ -100,7 +115,17 @@ class Scene:
     async def look(self, *_):
         return self.arrived
 
+    def check_rules(self, *_):
+        if self.protected:
+            raise NotFoundError("it is protected")
+
+    async def open_stager(self):
+        return self.staged
+
     async def check_public(self, *_):
+        self.asked += 1
+        if self.registry_away:
+            await asyncio.Event().wait()
         if self.private:
             raise NotFoundError("no such image")
 
@@ -117,6 +142,8 @@ class Scene:
             lambda: self.mirroring,
             self.counted,
             self.end_unread,
+            self.open_stager,
+            self.check_rules,
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, around).run())
         try:
@@ -275,3 +302,90 @@ async def test_an_agent_that_stops_stops_the_pull(scene):
         scene.wishes.add(Wish(IMAGE, Source.COMMAND))
         await scene.until(lambda: scene.images.begun)
     assert scene.images.cancelled == 1
+
+
+@pytest.mark.parametrize(
+    ("wish", "private", "staged"),
+    [
+        (Wish(PINNED, Source.ROLLOUT), False, True),
+        (Wish(PINNED, Source.COPIES), True, True),
+        (Wish(IMAGE, Source.JOIN, DIGEST), True, True),
+        (Wish(IMAGE, Source.JOIN, DIGEST), False, False),
+    ],
+)
+async def test_guesses_and_private_images_are_staged_without_credentials(scene, tmp_path, wish, private, staged):
+    scene.private, scene.limits.prefetch_auth_file = private, tmp_path / "config.json"
+    scene.limits.prefetch_auth_file.write_text('{"auths": {"registry.test": {"username": "a", "password": "b"}}}')
+    async with scene.working():
+        scene.wishes.add(wish)
+        assert (await scene.ended(wish.image)).state is State.DONE
+    assert (scene.staged.begun, scene.images.begun) == (([(PINNED, None)], []) if staged else ([], [(IMAGE, None)]))
+
+
+async def test_nothing_of_a_protected_registry_is_staged(scene):
+    scene.protected = True
+    async with scene.working():
+        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        assert "protected" in (await scene.ended(PINNED)).reason
+    assert not scene.staged.begun
+
+
+async def test_a_silent_registry_is_waited_for_once_and_its_images_are_staged(scene, monkeypatch):
+    monkeypatch.setattr(worker_module, "PUBLIC_S_MAX", 0.02)
+    scene.registry_away = True
+    async with scene.working():
+        for number in range(5):
+            scene.wishes.add(Wish(f"registry.test/app{number}:v1", Source.JOIN, DIGEST))
+        await scene.until(lambda: scene.wishes.is_settled(Source.JOIN))
+    assert (len(scene.staged.there), scene.asked) == (5, 1)
+
+
+async def test_staged_images_are_released_when_the_disk_fills(scene, monkeypatch):
+    monkeypatch.setattr(worker_module, "EXPIRE_S", 0.01)
+    async with scene.working():
+        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        await scene.ended(PINNED)
+        await asyncio.sleep(0.05)
+        assert scene.staged.there
+        scene.limits.prefetch_disk_percent_max = -worker_module.STAGED_MARGIN_PERCENT
+        await scene.until(lambda: not scene.staged.there)
+
+
+async def test_staging_ends_when_a_pod_pulls_the_same_image_by_its_tag(scene):
+    scene.staged.gate.clear()
+    scene.pods.named = lambda *_: scene.wishes.withdraw(Wish(PINNED, Source.ROLLOUT))
+    async with scene.working():
+        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        await scene.until(lambda: scene.staged.begun)
+        repository, tag = parse_image_name(IMAGE)
+        scene.pods.resolved(Request(repository, Kind.MANIFEST, tag, user_agent="crane/v0.20"), DIGEST)
+        assert not scene.pods.came.is_set(), "that is no runtime"
+        scene.pods.resolved(Request(repository, Kind.MANIFEST, tag, user_agent="containerd/v2.1.9"), DIGEST)
+        await scene.until(lambda: not scene.wishes.all())
+    assert scene.staged.cancelled == 1
+
+
+@pytest.mark.parametrize(("arrived", "crawls"), [(None, True), (Arrived(1, 1000), True), (Arrived(1000, 1000), False)])
+async def test_an_image_whose_download_crawls_lets_others_go_first(scene, monkeypatch, arrived, crawls):
+    monkeypatch.setattr(worker_module, "TURN_S", 0.05)
+    scene.images.gate.clear()
+    scene.arrived = arrived
+    async with scene.working():
+        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        await asyncio.sleep(0.15)
+        assert not scene.images.cancelled, "nothing waits"
+        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        await (scene.ended(PINNED) if crawls else asyncio.sleep(0.15))
+        assert bool(scene.staged.there) == crawls
+        scene.images.gate.set()
+        assert (await scene.ended()).state is State.DONE
+
+
+async def test_an_image_that_no_source_has_now_does_not_hold_up_the_next(scene, monkeypatch):
+    monkeypatch.setattr(worker_module, "AGAIN_S", 60.0)
+    scene.images.failing = [UnavailableError("no source gives it now")]
+    async with scene.working():
+        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(Wish("registry.test/b:1", Source.CONFIGURED))
+        assert (await scene.ended("registry.test/b:1")).state is State.DONE
+        assert scene.wishes.get(IMAGE).state is State.WAITING

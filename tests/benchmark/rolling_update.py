@@ -1,0 +1,186 @@
+"""A rolling update: how long each pod waits for its first work, with `prefetch_rollouts` and without.
+
+    python -m tests.benchmark.rolling_update [--nodes N] [--pause SECONDS] [--packages NAME ...] [--containerd NAME]
+
+Real containerds and agents. Each node runs an old image. As for a DaemonSet, one node after the other removes that
+container, pulls the new image through the CRI and runs it; the next node begins after a pause for readiness. The clock
+runs from the start of the pull until the container has imported its first packages. Baseline: the same agents without
+the setting, so that later nodes get the image from a neighbor.
+
+The new image is made of real files: this machine's Python with its libraries, and packages from PyPI. It shares no
+layer with the old one, as after an update of the base image. It is built once and cached. `--packages numpy` makes a
+small one.
+
+All nodes share this machine's cores and unpack at the same time. That slows the first pod down, which it would not in a
+cluster, and the pause has to be long enough for it. Needs root and the lab's tools.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import hashlib
+import os
+import re
+import statistics
+import subprocess
+import sys
+import sysconfig
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mirror.demo.image_builder import build_image
+from mirror.oci import Descriptor, Digest
+from tests.benchmark.figures import figure
+from tests.integration.agents import eventually, start_agents
+from tests.lab import Image, Lab, Login
+from tests.lab.api import pods_pb2 as cri
+from tests.lab.cache import cached, run
+from tests.lab.fetch_containerd import fetch, version
+from tests.lab.images import HERE
+from tests.lab.pods import create_container, pod, publish_pause
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from tests.lab import Node
+
+PACKAGES = ("numpy", "pandas", "scipy", "scikit-learn", "matplotlib", "pyarrow")
+IMPORTED = 2
+"""The container imports so many of the packages."""
+PYTHON = Path(sys.executable).resolve()
+LOGIN = Login("ann", "secret")
+SOONER_MIN = 10
+START_S_MAX = 900.0
+
+
+async def main(options: argparse.Namespace) -> None:
+    image = await asyncio.to_thread(python_image, options.packages)
+    print(
+        f"{options.nodes} nodes with containerd {version()} on {os.cpu_count()} cores, a pause of {options.pause:g} s"
+    )
+    print(f"Python with {', '.join(options.packages)}: {image.size() / 1e6:.0f} MB compressed")
+    for kind, login in (("public", None), ("private", LOGIN)):
+        medians = {}
+        for follow in (False, True):
+            seconds, copies = await update(options, image, login, follow=follow)
+            what = f"{kind} image, {'following rollouts' if follow else 'baseline'}"
+            print(f"{what}: pods started after {', '.join(f'{each:.1f}' for each in seconds)} s")
+            medians[follow] = statistics.median(seconds[1:])
+            figure(
+                f"{what}: median pod after the first",
+                medians[follow],
+                "s",
+                medians[False] / SOONER_MIN if follow else None,
+            )
+            figure(f"{what}: copies from the registry", copies, "", 1.05)
+        figure(f"{kind} image: times as soon", medians[False] / medians[True], "")
+
+
+async def update(
+    options: argparse.Namespace, image: Image, login: Login | None, *, follow: bool
+) -> tuple[list[float], float]:
+    """Update a fresh cluster. Returns the seconds of each pod, and the copies that left the registry."""
+    auth = (login.username, login.password) if login else None
+    async with Lab.open() as lab, AsyncExitStack() as stack:
+        await publish_pause(await lab.add_registry(), lab.directory / "pause")
+        registry = await lab.add_registry("apps.test", login)
+        old, new = await registry.publish("team/app:1.0", [1000]), f"{registry.name}/team/app:1.1"
+        await registry.push(image.layout, "app", "team/app:1.1")
+        nodes, running = await lab.add_nodes(options.nodes), []
+        for node in nodes:
+            made = await stack.enter_async_context(pod(node, "app"))
+            await node.pull(old.name, auth=auth)
+            running.append((made, await create_container(node, made, old.name)))
+        await start_agents(nodes, registry, extra=("--prefetch-rollouts", str(follow)))
+        await asyncio.to_thread(os.sync)
+        registry.forget()
+        seconds = []
+        for node, (made, container) in zip(nodes, running, strict=True):
+            await asyncio.sleep(options.pause if seconds else 0)
+            await call(node, "RemoveContainer", container)
+            began_at = time.monotonic()
+            await node.pull(new, auth=auth, timeout_s=START_S_MAX)
+            await first_work(node, made, new, options.packages[:IMPORTED])
+            seconds.append(time.monotonic() - began_at)
+        return seconds, registry.bytes_sent() / image.size()
+
+
+async def first_work(node: Node, made: cri.Pod, image: str, modules: Sequence[str]) -> None:
+    """Start a container, and return when it has imported the modules."""
+    script = f"import sys; sys.path.append('/packages'); import {', '.join(modules)}; print('is working')"
+    container = cri.Container(
+        metadata=cri.ContainerMetadata(name="new"),
+        image=cri.Image(image=image),
+        command=[str(PYTHON), "-c", script],
+        log_path="new.log",
+        linux=cri.LinuxContainer(),
+    )
+    request = cri.CreateContainerRequest(pod_sandbox_id=made.metadata.uid, config=container, sandbox_config=made)
+    created = await node.cri("CreateContainer", request, cri.CreateContainerResponse, START_S_MAX, "RuntimeService")
+    await call(node, "StartContainer", created.container_id)
+
+    async def works() -> bool:
+        said = (node.directory / "new.log").read_text()
+        assert " stderr " not in said, said
+        return "is working" in said
+
+    await eventually(works, START_S_MAX)
+
+
+async def call(node: Node, method: str, container: str) -> None:
+    """Make a call that takes a container's ID, which is field 1 like a pod's."""
+    await node.cri(method, cri.PodRequest(pod_sandbox_id=container), cri.Done, START_S_MAX, "RuntimeService")
+
+
+def python_image(packages: Sequence[str]) -> Image:
+    """The new image, with a layer of system libraries, one of Python, and one of the packages."""
+
+    def build(work: Path) -> Path:
+        run(sys.executable, "-m", "venv", work / "venv")
+        run(work / "venv/bin/pip", "install", "--only-binary=:all:", f"--target={work}/packages", *packages)
+        installed = files(work / "packages")
+        python = [
+            PYTHON,
+            *(each for each in files(Path(sysconfig.get_path("stdlib"))) if "site-packages" not in each.parts),
+        ]
+        system = [each for each in libraries([*python, *installed]) if not each.is_relative_to(work)]
+        layers = [
+            [(os.path.normpath(each)[1:], each) for each in system],
+            [(str(each)[1:], each) for each in python],
+            [(str(each.relative_to(work)), each) for each in installed],
+        ]
+        root = build_image(work / "layout", "app", {HERE: layers}, gzip_level=6)
+        (work / "layout" / "root").write_text(f"{root.media_type} {root.digest}")
+        return work / "layout"
+
+    layout = cached(f"python-image/{hashlib.sha256(repr((PYTHON, *packages)).encode()).hexdigest()[:12]}", build)
+    media_type, digest = (layout / "root").read_text().split()
+    return Image("app", Descriptor(media_type, Digest.parse(digest), None), layout)
+
+
+def files(directory: Path) -> list[Path]:
+    return sorted(each for each in directory.rglob("*") if each.is_file())
+
+
+def libraries(paths: Iterable[Path]) -> list[Path]:
+    """The shared libraries that Python and its extension modules load."""
+    programs = [each for each in paths if each == PYTHON or each.suffix == ".so"]
+    listing = subprocess.run(["ldd", *programs], capture_output=True, text=True, timeout=300, check=False).stdout
+    return sorted(set(map(Path, re.findall(r"(/\S+) \(0x", listing))))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--nodes", type=int, default=4)
+    parser.add_argument("--pause", type=float, default=15.0, help="seconds between a pod's start and the next pull")
+    parser.add_argument("--packages", nargs="+", default=PACKAGES, help="from PyPI; the first two are imported")
+    parser.add_argument("--containerd", help="trixie, forky or newest [the one on PATH]")
+    arguments = parser.parse_args()
+    if arguments.nodes < 2:
+        parser.error("a rolling update takes at least 2 nodes")
+    if arguments.containerd:
+        os.environ["PATH"] = f"{fetch(arguments.containerd)}{os.pathsep}{os.environ['PATH']}"
+    asyncio.run(main(arguments))

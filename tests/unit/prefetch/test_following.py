@@ -1,0 +1,236 @@
+"""Which pulls count as a rollout, which nodes follow it, and what is counted."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from mirror.cluster import updates
+from mirror.cluster.keys import content_key
+from mirror.cluster.updates import ClusterUpdates, Update
+from mirror.cluster.uses import PLATFORM, ClusterUses
+from mirror.content.source import Request
+from mirror.errors import NotFoundError
+from mirror.oci import Digest, Kind, parse_image_name
+from mirror.prefetch import following, guesses
+from mirror.prefetch.following import Following
+from mirror.prefetch.wish import Wishes
+from mirror.settings.repository_patterns import read_repositories
+from tests.simulation.rollout_day import image
+from tests.unit.prefetch.shared_cluster import SharedCluster
+
+
+class Machine:
+    def __init__(self, cluster, clock, *running, patterns="true", platform="linux/amd64"):
+        self.node = cluster.add(f"node-{len(cluster.nodes)}", **{PLATFORM: platform})
+        self.uses, self.wishes, self.counted = ClusterUses(self.node), Wishes(clock), []
+        self.following = Following(
+            self.node,
+            self.uses,
+            self.wishes,
+            repositories=lambda: read_repositories(patterns),
+            check_rules=self.check_rules,
+            count=self.counted.append,
+            clock=clock,
+        )
+        self.runs(*running)
+
+    def check_rules(self, repository, _reference):
+        if "protected" in repository.name:
+            raise NotFoundError("it is protected")
+
+    def runs(self, *uses):
+        self.uses.tell(uses)
+        self.following.used(frozenset(uses))
+
+    def pulls(self, use):
+        self.following.pulls(*parse_image_name(use.image), use.digest)
+
+    def fetches(self):
+        """The digests that it fetches now."""
+        self.following.look()
+        fetched = []
+        while status := self.wishes.next():
+            self.wishes.ends(status.image, seconds=1)
+            fetched.append(parse_image_name(status.image)[1])
+        return fetched
+
+
+@pytest.fixture
+def machine(clock):
+    cluster = SharedCluster()
+    return lambda *running, **more: Machine(cluster, clock, *running, **more)
+
+
+def pinned(use):
+    return f"{parse_image_name(use.image)[0]}@{use.digest}"
+
+
+OLD, NEW, NEWER = (image(f"app:1.{minor}") for minor in range(3))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "followed"),
+    [
+        ("app:1.9", "app:1.10", True),
+        ("app:v1.2", "app:v1.2.1", True),
+        ("app:1.27-alpine3.19", "app:1.28-alpine3.20", True),
+        ("app:main-9f8e7d6", "app:main-0a1b2c3", True),
+        ("app:main-9f8e7d6", "app:main-1234567", True),
+        ("app:v1.0-3-gabc1234", "app:v1.0-4-g0def567", True),
+        ("app:20250102", "app:20250103", True),
+        ("app:latest", "app:latest", True),
+        ("app@", "app@", True),
+        ("app:1.10", "app:1.9", False),
+        ("app:1.27", "app:1.28-alpine", False),
+        ("app:1.2.3", "app:1.3.0-rc1", False),
+        ("app:main-9f8e7d6", "app:pr-17", False),
+        ("app:stable", "app:latest", False),
+        ("app:1.0", "app@", False),
+        ("app:1.0", "other/app:1.1", False),
+        ("protected:1.0", "protected:1.1", False),
+    ],
+)
+@pytest.mark.parametrize("first_runs_it", [True, False])
+def test_only_a_newer_image_of_the_same_kind_is_followed(machine, old, new, followed, first_runs_it):
+    old, new = image(old, 1), image(new, 2)
+    first, second, without = machine(*[old] * first_runs_it), machine(old), machine()
+    first.pulls(new)
+    assert second.fetches() == [new.digest] * followed
+    assert first.fetches() == without.fetches() == []
+
+
+def test_other_platforms_and_repositories_that_are_not_listed_do_not_follow(machine):
+    others = [machine(OLD, platform="linux/arm64"), machine(OLD, patterns="false"), machine(OLD, patterns="nginx")]
+    listed = machine(OLD, patterns="nginx registry.test/*")
+    machine(OLD).pulls(NEW)
+    assert [each.fetches() for each in others] == [[], [], []]
+    assert listed.fetches() == [NEW.digest]
+
+
+def test_versions_that_run_side_by_side_follow_their_own_line(machine):
+    fifteen, sixteen, patch = (image(f"postgres:{tag}") for tag in ("15.4", "16.1", "16.2"))
+    first, on_fifteen, on_sixteen = machine(fifteen), machine(fifteen), machine(sixteen)
+    first.pulls(sixteen)
+    first.runs(fifteen, sixteen)
+    assert on_fifteen.fetches() == []
+    first.pulls(patch)
+    assert (on_fifteen.fetches(), on_sixteen.fetches()) == ([], [patch.digest])
+
+
+def test_a_guess_is_a_hit_if_the_pod_finds_it_and_late_if_the_pod_comes_first(machine):
+    first, quick, slow = machine(OLD), machine(OLD), machine(OLD)
+    first.pulls(NEW)
+    quick.fetches()
+    slow.following.look()
+    for each in (quick, slow):
+        each.pulls(NEW)
+        each.runs(NEW)
+    assert (first.counted, quick.counted, slow.counted) == ([], ["hit"], ["late"])
+    assert slow.fetches() == [], "the pod's pull has taken over"
+
+
+def test_a_canary_is_dropped_after_an_hour_and_fetched_again_when_it_is_promoted(machine, clock):
+    first, second, third = machine(OLD), machine(OLD), machine(OLD)
+    first.pulls(NEW)
+    first.runs(NEW)
+    assert third.fetches() == [NEW.digest]
+    assert third.following.is_needed(pinned(NEW))
+    clock.now += guesses.EXPECTED_S
+    assert first.fetches() == third.fetches() == []
+    assert third.counted == ["miss"]
+    assert third.following.is_needed(pinned(NEW)) is False
+    second.pulls(NEW)
+    assert third.fetches() == []
+    second.runs(NEW)
+    assert third.fetches() == [NEW.digest]
+
+
+def test_a_rollout_that_takes_hours_stays_expected(machine, clock):
+    nodes, last = [machine(OLD) for _ in range(5)], machine(OLD)
+    for each in nodes:
+        each.runs(NEW)
+        last.fetches()
+        clock.now += guesses.EXPECTED_S / 2
+        each.fetches()
+    assert last.counted == []
+    assert last.following.is_needed(pinned(NEW))
+
+
+def test_a_newer_guess_replaces_the_one_before(machine):
+    first, second = machine(OLD), machine(OLD)
+    for use in (NEW, NEWER):
+        first.pulls(use)
+        assert second.fetches() == [use.digest]
+    assert second.fetches() == []
+    assert [second.following.is_needed(pinned(use)) for use in (NEW, NEWER)] == [False, True]
+
+
+@pytest.mark.parametrize(("confirmed", "most"), [(False, guesses.MISSES_MAX + 1), (True, guesses.HOURLY_MAX)])
+def test_hundreds_of_tags_are_not_all_fetched(machine, clock, confirmed, most):
+    announcing, second, fetched = ClusterUpdates(machine().node), machine(OLD), []
+    for build in range(300):
+        announcing.announce(Update(OLD.digest, image(f"app:2.{build}"), confirmed), clock.now)
+        fetched += second.fetches()
+        clock.now += 10
+    assert len(fetched) == most
+
+
+def test_announcements_are_limited_and_withdrawn(machine):
+    node = machine().node
+    announcing, before = ClusterUpdates(node), set(node.keys)
+    for build in range(100):
+        announcing.announce(Update(OLD.digest, image(f"app:2.{build}"), confirmed=True), 0.0)
+    assert len(node.keys - before) == updates.ANNOUNCED_MAX
+    announcing.withdraw_old(updates.ANNOUNCED_S)
+    assert node.keys == before
+
+
+async def test_an_object_is_asked_for_only_when_some_node_has_it(machine, monkeypatch):
+    monkeypatch.setattr(following, "HOLDER_LOOK_S", 0.001)
+    first, second = machine(OLD), machine(OLD)
+    request = Request(parse_image_name(NEW.image)[0], Kind.MANIFEST, NEW.digest)
+    await second.following.await_holder(request)  # without a rollout there is nothing to wait for
+    first.pulls(NEW)
+    second.following.look()
+    waiting = asyncio.create_task(second.following.await_holder(request))
+    await asyncio.sleep(0.02)
+    assert not waiting.done()
+    first.node.add(content_key(NEW.digest))
+    await asyncio.wait_for(waiting, 10)
+
+
+@pytest.mark.parametrize("old", [OLD.digest, Digest("sha512", "ab" * 64)])
+@pytest.mark.parametrize("new", [NEW, image("app@")])
+def test_an_update_is_read_as_it_was_written_and_other_bytes_raise_nothing(old, new):
+    key, chance = Update(old, new, confirmed=True).key, random.Random(1)
+    assert Update.parse(key) == Update(old, new, confirmed=True)
+    for _ in range(500):
+        damaged = bytearray(key[: chance.randint(1, len(key))])
+        damaged[chance.randrange(len(damaged))] = chance.randrange(256)
+        update = Update.parse(bytes(damaged))
+        assert update is None or update.key == damaged
+
+
+@pytest.mark.parametrize(
+    ("text", "patterns"),
+    [
+        ("True", ("*",)),
+        ("*", ("*",)),
+        ("off", ()),
+        ("", ()),
+        ("nginx, team/*\r\n", ("docker.io/library/nginx", "docker.io/team/*")),
+        ("quay.io registry:5000/team/app-*", ("quay.io/*", "registry:5000/team/app-*")),
+        ("*.azurecr.io/* */team/app", ("*.azurecr.io/*", "*/team/app")),
+    ],
+)
+def test_repositories_are_named_as_images_are(text, patterns):
+    assert read_repositories(text) == patterns
+
+
+@pytest.mark.parametrize("text", ["nginx:1.27", "quay.io/app@sha256:0", "quay.io/App", "https://quay.io/app"])
+def test_what_is_no_repository_is_quoted_in_the_message(text):
+    with pytest.raises(ValueError, match=f"without a tag.*{text}"):
+        read_repositories(text)
