@@ -151,9 +151,9 @@ class Cluster:
 
         await eventually(ready, START_S_MAX)
 
-    async def follow(self, heading: str, directory: Path, block: int = 0) -> str:
-        """What the commands print that k8s/README.md has below a heading, run in a directory as they stand there."""
-        section = (ROOT / "k8s" / "README.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    async def follow(self, heading: str, directory: Path, block: int = 0, page: str = "k8s/README.md") -> str:
+        """What the commands print that a page has below a heading, run in a directory as they stand there."""
+        section = (ROOT / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         environment = {
             "KUBECONFIG": str(self.plane.kubeconfig),
             "PATH": f"{helm_program().parent}:{os.environ['PATH']}",
@@ -290,7 +290,7 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     await cluster.follow("Upgrade", ROOT, block=1)
     await cluster.rolled_out()
     secret = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
-    await cluster.follow("Rotate the secret", tmp_path)
+    await cluster.follow("Rotate the secret", tmp_path, page="docs/operations.md")
     await cluster.rolled_out()
     rotated = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
     assert rotated != secret
