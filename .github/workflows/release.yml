@@ -15,8 +15,25 @@ jobs:
   tests:
     uses: ./.github/workflows/tests.yml
 
+  # A job of its own, because pip-audit is not pinned and must not run where artifacts are signed.
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13"
+      - name: No locked dependency has a known vulnerability
+        run: |
+          pip install pip-audit
+          pip-audit --require-hashes --disable-pip --requirement k8s/requirements.txt
+          pip-audit --require-hashes --disable-pip --requirement k8s/requirements-build.txt
+
   release:
-    needs: tests
+    needs: [tests, audit]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -44,21 +61,18 @@ jobs:
             echo "version=$version"
             echo "image=ghcr.io/${REPOSITORY,,}"
           } >> "$GITHUB_OUTPUT"
-      - name: No locked dependency has a known vulnerability
-        run: |
-          pip install pip-audit
-          pip-audit --require-hashes --disable-pip --requirement k8s/requirements.txt
-          pip-audit --require-hashes --disable-pip --requirement k8s/requirements-build.txt
       - name: Wheel and sdist
         run: |
-          pip install build
-          python -m build
+          pip install --require-hashes --requirement k8s/requirements-build.txt
+          python -m hatchling build
       - name: Log in to the repository's registry
         env:
           TOKEN: ${{ github.token }}
           USER: ${{ github.actor }}
         run: |
           buildah login --username "$USER" --password-stdin ghcr.io <<< "$TOKEN"
+          # The attest steps read ~/.docker/config.json, which buildah does not write.
+          docker login --username "$USER" --password-stdin ghcr.io <<< "$TOKEN"
           helm registry login --username "$USER" --password-stdin ghcr.io <<< "$TOKEN"
       - name: Image for amd64 and arm64
         id: image

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -55,6 +56,16 @@ def test_a_command_that_fails_before_a_pipe_ends_the_job(workflow: Path) -> None
     piped = any(" | " in step.get("run", "") for step in steps)
     # Without a name, GitHub's bash does not have pipefail.
     assert not piped or document["defaults"]["run"]["shell"] == "bash"
+
+
+def test_the_signing_job_installs_only_locked_packages_and_logs_in_where_the_attest_steps_look() -> None:
+    job = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())["jobs"]["release"]
+    assert job["permissions"]["id-token"] == "write"
+    steps = [step.get("run") or step["uses"] for step in job["steps"]]
+    installs = re.findall(r"pip install.*", "\n".join(steps))
+    assert installs == ["pip install --require-hashes --requirement k8s/requirements-build.txt"]
+    before_attesting = takewhile(lambda step: not step.startswith("actions/attest"), steps)
+    assert re.search(r"^docker login .*--password-stdin ghcr\.io", "\n".join(before_attesting), re.MULTILINE)
 
 
 def test_the_released_chart_runs_the_released_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
