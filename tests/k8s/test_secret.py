@@ -74,12 +74,38 @@ def api_server(answers: Mapping[str, Any]) -> Iterator[str]:
         server.server_close()
 
 
-def test_an_upgrade_keeps_the_secret_with_the_lines_that_were_added() -> None:
-    data = {"secret": base64.b64encode(b"the new line\nthe old line\n").decode()}
-    owner = {"meta.helm.sh/release-name": "skvaller", "meta.helm.sh/release-namespace": "skvaller"}
+LINES: Final = b"the new line\nthe old line\n"
+
+
+def upgraded(secret: bytes, handover: str = "", status: str = "") -> dict[str, Any]:
+    """The Secret that an upgrade renders. `handover` is the live one's annotation, `status` that revision's."""
+    annotations = {"meta.helm.sh/release-name": "skvaller", "meta.helm.sh/release-namespace": "skvaller"}
+    annotations |= {"skvaller/handover": handover} if handover else {}
     labels = {"app.kubernetes.io/managed-by": "Helm"}
-    metadata = {"name": "skvaller", "namespace": "skvaller", "annotations": owner, "labels": labels}
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}
-    with api_server(pages(secret)) as url:
-        rendered = render("--dry-run=server", "--disable-openapi-validation", "--kube-apiserver", url)
-    assert [part["data"] for part in yaml.safe_load_all(rendered) if part["kind"] == "Secret"] == [data]
+    metadata = {"name": "skvaller", "namespace": "skvaller", "annotations": annotations, "labels": labels}
+    data = {"secret": base64.b64encode(secret).decode()}
+    answers = pages({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
+    record = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "record", "labels": {"status": status}}}
+    answers[f"/api/v1/namespaces/skvaller/secrets/sh.helm.release.v1.skvaller.v{handover}"] = record
+    with api_server(answers) as url:
+        flags = ("--is-upgrade", "--dry-run=server", "--disable-openapi-validation", "--kube-apiserver", url)
+        rendered = render.__wrapped__(*flags)
+    [found] = [part for part in yaml.safe_load_all(rendered) if part["kind"] == "Secret"]
+    return found
+
+
+@pytest.mark.parametrize(("handover", "status"), [("done", ""), ("3", "deployed")])
+def test_an_upgrade_does_not_copy_the_secret_into_the_release(handover: str, status: str) -> None:
+    assert upgraded(LINES, handover, status).keys().isdisjoint({"data", "stringData"})
+
+
+@pytest.mark.parametrize(("handover", "status"), [("", ""), ("3", "failed")])
+def test_the_first_upgrade_from_a_release_that_contains_the_secret_hands_it_over(handover: str, status: str) -> None:
+    secret = upgraded(LINES, handover, status)
+    assert (secret["stringData"], secret.get("data")) == ({"secret": LINES.decode()}, None)
+    assert secret["metadata"]["annotations"]["skvaller/handover"].isdecimal()
+
+
+def test_a_binary_secret_is_kept_byte_for_byte() -> None:
+    binary = bytes(range(200, 240))
+    assert base64.b64decode(upgraded(binary)["data"]["secret"]) == binary
