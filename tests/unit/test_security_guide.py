@@ -1,4 +1,4 @@
-"""The page on security says who reaches what, and each line names a test that shows it."""
+"""The security page names a test for each of its claims, and no page teaches an unsafe habit."""
 
 from __future__ import annotations
 
@@ -11,26 +11,38 @@ from mirror.settings.settings import Settings
 ROOT = Path(__file__).parent.parent.parent
 PAGE = (ROOT / "docs" / "security.md").read_text()
 TABLES = PAGE.partition("## How private images are protected")[0]
-LINES = [line for line in TABLES.splitlines() if re.match(r"\| (?!what \||setting \||-)", line)]
+ROWS = re.findall(r"^\| .*\|\n(?!\|---)", TABLES, re.MULTILINE)
 
 
-def test_each_line_names_a_test_that_there_is() -> None:
+def test_each_row_names_a_test_that_exists() -> None:
     tests = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    assert len(LINES) > 20
-    notes = dict(re.findall(r"^\[\^(\d+)\]: `(test_\w+)`$", PAGE, re.MULTILINE))
-    for line in LINES:
-        [number] = re.findall(r"^\| [^|]*\[\^(\d+)\] \|", line)
-        name = notes.pop(number)
-        assert re.search(rf"def {name}\(", tests), name
-    assert notes == {}
+    assert len(ROWS) > 20
+    for row in ROWS:
+        [name] = re.findall(r"<!-- (test_\w+) -->", row)
+        assert f"def {name}(" in tests, name
 
 
 def test_every_port_and_every_setting_that_is_named_is_one() -> None:
     names = {setting.name for setting in fields(Settings)}
     for port in names:
         assert not port.endswith(("_port", "_ports")) or f"`{port}`" in PAGE, port
-    assert {name for name in re.findall(r"`([a-z]+(?:_[a-z]+)+)`", PAGE) if not name.startswith("test_")} <= names
+    assert set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", PAGE)) <= names
 
 
-def test_it_says_who_every_runtime_is() -> None:
-    assert "What a node's runtime can get, every process on the node can get." in PAGE
+def test_it_says_what_the_agent_and_local_processes_can_do() -> None:
+    assert "The agent runs as root, with containerd's socket." in PAGE
+    assert "every process on a node can pull every image that the cluster holds" in PAGE
+    assert "(docs/security.md)" in (ROOT / "SECURITY.md").read_text()
+
+
+def test_prefetched_private_images_need_the_rule_as_well_as_the_kubelets_policy() -> None:
+    section = (ROOT / "docs" / "prefetch.md").read_text().partition("## Private images")[2].partition("\n## ")[0]
+    assert "AlwaysVerify" in section
+    assert 'authorize = "upstream"' in section
+
+
+def test_no_page_puts_a_secret_on_a_command_line() -> None:
+    """Every user of a machine can read the arguments of its processes."""
+    exposing = re.compile(r"--from-literal|--patch[ =].*\$\(|--(?:docker-)?password[ =]|Bearer \$|--user \S+:")
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("k8s/**/*.md")):
+        assert not exposing.findall(page.read_text()), page
