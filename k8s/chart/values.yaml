@@ -1,7 +1,6 @@
-# Every value of the chart. What an agent's setting means is told by `skvaller serve --help`; the schema in
-# values.schema.json refuses what is not listed here.
+# The chart's values. values.schema.json rejects any others. `skvaller serve --help` describes the agent's settings.
 
-# Another name for the chart's objects, instead of the release's; or another word for the chart in it.
+# Override the full name of the chart's objects, or only the chart's part of it.
 fullnameOverride: ""
 nameOverride: ""
 
@@ -9,53 +8,52 @@ nameOverride: ""
 commonLabels: {}
 
 image:
-  # Where the nodes pull the image from. None is published yet: build it with k8s/Dockerfile and push it.
+  # The image repository. No image is published yet: build one from k8s/Dockerfile and push it.
   repository: registry.example.com/skvaller
-  # The tag; the chart's appVersion when empty.
+  # The image tag. Defaults to the chart's appVersion.
   tag: ""
-  # A digest, as sha256:...; nodes then run just this image, whatever the tag means.
+  # An image digest (sha256:...). It takes precedence over the tag.
   digest: ""
   # Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 
-# Secrets (type kubernetes.io/dockerconfigjson) with which the nodes may pull the image, as NAME or {name: NAME}.
+# Pull secrets for the agent's image, as NAME or {name: NAME}.
 imagePullSecrets: []
 
-# The cluster's name in gossip. Agents of another one are refused, even with the same secret.
+# The cluster's name. Agents with another name are refused, even if they have the same secret.
 cluster: skvaller
 
 secret:
-  # A Secret in the release's namespace that has the cluster secret. When empty the chart makes one, and the first agent
-  # writes 32 random bytes into it. It stays when the chart is upgraded, rendered again or uninstalled.
+  # An existing Secret in the release's namespace that holds the cluster secret. If empty, the chart creates one and the
+  # first agent writes 32 random bytes into it. Upgrades, rollbacks and uninstalls keep it.
   existingSecret: ""
-  # The key in it.
+  # The key in that Secret.
   key: secret
 
-# The address at which other nodes reach an agent. When empty it is the node's own, as Kubernetes knows it. $(NAME) stands
-# for a variable of extraEnv, which may come from a field of the pod.
+# The address at which other nodes reach an agent. Defaults to the node's IP. $(NAME) expands a variable from extraEnv,
+# which may come from a pod field.
 address: ""
 
-# Whether agents advertise an IPv4 and an IPv6 address, on nodes that have both. They then listen on all addresses of the
-# node. It takes Kubernetes 1.30, and `address` counts instead when it is set.
+# Advertise both an IPv4 and an IPv6 address on nodes that have both, and listen on all addresses. Requires Kubernetes
+# 1.30. `address` takes precedence.
 dualStack: false
 
-# Where the nodes are: peers in the same zone are asked first. When empty it is each node's label
-# topology.kubernetes.io/zone, which Kubernetes copies to pods since 1.35; before that the zone stays unknown.
+# The nodes' zone. Agents prefer peers in their own zone. Defaults to each node's topology.kubernetes.io/zone label,
+# which requires Kubernetes 1.35; on older versions the zone is unknown.
 zone: ""
 
-# How agents find each other when they start. Any one will do, and more than one does no harm.
+# How agents discover each other. One method is enough, and they can be combined.
 seeding:
-  # Through the name of a headless service, which means all agents' addresses. It needs the cluster's DNS.
+  # Through a headless Service. Requires cluster DNS.
   service: true
-  # Through a Lease: its holder is the agent that others join through, and another takes over when it is gone. The agents
-  # make it. It needs the Kubernetes API, and rights for this one Lease.
+  # Through a Lease, whose holder acts as the seed. The agents create it, and get permissions for only that Lease.
   lease: false
 
-# More agents to join through, besides those of this release: host:port of their router ports, as the service of another
-# release, or agents on machines outside the cluster; or the URL of a page that lists such.
+# Additional seeds, such as another release's Service or machines outside the cluster: host:port of a router port, or
+# the URL of a page that lists them.
 seeds: []
 
-# The five ports, on every node. client is on 127.0.0.1, the others are on the node's address.
+# The ports on every node. client listens on 127.0.0.1, the others on the node's address.
 ports:
   client: 29990
   peer: 29991
@@ -63,83 +61,82 @@ ports:
   router: 29993
   metrics: 29994
 
-# More ports on every node's 127.0.0.1 that stand for one registry each, for podman and its kin: NAME=PORT, at most 16.
-# They are led there on the node itself, with `skvaller configure --runtime podman` (docs/runtimes.md).
+# Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. Configure
+# each node with `skvaller configure --runtime podman` (docs/runtimes.md).
 registryPorts: []
 
 containerd:
-  # Whether the nodes run containerd. false is for CRI-O: the agents then keep images of their own (layoutBytesMax).
+  # Whether the nodes run containerd. Set it to false for CRI-O: agents then use their own store (layoutBytesMax).
   enabled: true
-  # The socket, as a path on the node. Its directory is mounted, so that containerd may be restarted.
+  # The socket's path on the node. Its directory is mounted, so the agent survives a restart of containerd.
   socket: /run/containerd/containerd.sock
-  # The content directory on the node: io.containerd.content.v1.content in containerd's root.
+  # The content store on the node: io.containerd.content.v1.content in containerd's root.
   contentDir: /var/lib/containerd/io.containerd.content.v1.content
-  # The namespaces whose images are known by tag.
+  # The containerd namespaces whose tags are shared.
   namespaces: [k8s.io]
-  # How many bytes of layers are kept on each node although containerd discards them once unpacked
-  # (discard_unpacked_layers), as 10Gi. "0" keeps none: then such nodes have nothing but manifests to share.
+  # With discard_unpacked_layers, how many bytes of layers each node keeps anyway, such as 10Gi. With "0", those nodes
+  # can share only manifests.
   pinBytesMax: "0"
 
 hosts:
-  # Whether containerd is led to the agent through hosts.toml files. Switch it off where these are made otherwise.
+  # Configure containerd to use the mirror by writing hosts.toml files. Disable this if you manage them yourself.
   enabled: true
-  # containerd's config_path on the node: a directory, or several with colons between them. When empty it is read from
-  # containerd's configuration in /etc/containerd, which the containers that write hosts.toml files then can write.
+  # containerd's config_path on the node: one directory, or several separated by colons. If empty, it is read from
+  # containerd's configuration, and the hosts containers get write access to /etc/containerd.
   certsDir: ""
-  # Registries that get a directory of their own, as NAME or NAME=URL. All others are led by _default.
+  # Registries that get their own directory, as NAME or NAME=URL. All others use _default.
   registries: []
-  # Whether to lead containerd to the agent for these registries and for no others.
+  # Mirror only the registries above.
   onlyNamed: false
-  # Where a hosts.toml names other mirrors already: prepend asks the agent before them, append after them, keep leaves
-  # such files alone.
+  # What to do with a hosts.toml that already lists mirrors: prepend the agent, append it, or keep the file unchanged.
   mode: prepend
-  # Seconds until the files are looked at again: for directories that came, and where the node's own tools write them.
+  # How often to check the files for new directories and for changes by other tools.
   intervalSeconds: 600
-  # The pods take the mirror out of the files when they end. After an uninstall that is done once more on all nodes, for
-  # pods that had crashed; helm gives it these seconds. 0 leaves it out.
+  # Pods remove the mirror from hosts.toml when they stop. After an uninstall, a hook repeats this on all nodes in case
+  # a pod crashed, and Helm waits this long for it. 0 disables the hook.
   cleanupSeconds: 30
 
-# Registries that agents reach otherwise than at https://<name>: a list of {name, url, caFile}. caFile names a file in
-# caConfigMap, and may be left out.
+# Registries that are not at https://<name>, or have a custom CA: a list of {name, url, caFile}. caFile is optional, and
+# names a file in caConfigMap.
 registries: []
 
-# The agents' configuration file, in TOML: what is mirrored, how fresh tags are, and who gets private images, for each
-# registry (docs/registries.md). What environment variables of this chart say comes before it; it cannot be combined with
-# `registries`. Agents read it again when it changes, some time after Kubernetes has brought it to their nodes.
+# The agents' configuration file, in TOML: per-registry rules for mirroring, tags and private images
+# (docs/registries.md). It cannot be combined with `registries`, and the chart's other values take precedence. Agents
+# reload it shortly after Kubernetes updates it on their node.
 config: ""
 
-# A ConfigMap in the release's namespace with the certificates that `registries` names; they are in /etc/skvaller/ca.
+# A ConfigMap in the release's namespace with CA certificates for `registries`. It is mounted at /etc/skvaller/ca.
 caConfigMap: ""
 
-# A Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager makes them: peers then speak TLS
-# to each other. All agents have this one certificate, and its authority must sign for this cluster alone. It takes
-# several times the CPU for each byte between nodes.
+# Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager
+# creates it. All agents share the certificate, and its CA must sign nothing else. TLS needs several times the CPU per
+# byte.
 peerTlsSecret: ""
 
-# How much may be in flight on each node, on its disk.
+# Disk space on each node for downloads in progress.
 spoolBytesMax: 4G
 
-# How many bytes of images an agent keeps in stateDir where the nodes do not run containerd.
+# Disk space in stateDir for images, on nodes without containerd.
 layoutBytesMax: 20G
 
-# Where an agent keeps the number of its starts and what it had told the others, on the node; also its
-# images where the nodes do not run containerd. Nothing else outlives the pod.
+# The directory on the node for the agent's state: its restart counter, the content it last advertised, and its images
+# on nodes without containerd.
 stateDir: /var/lib/skvaller
 
-# How long running transfers may take to end when an agent stops. The pod gets 10 seconds more.
+# How long a stopping agent waits for running transfers. The pod's grace period is 10 seconds longer.
 graceSeconds: 20
 
 # debug, info, warning or error.
 logLevel: info
 
-# More environment for the agent: further settings (SKVALLER_UPLOAD_SLOTS), HTTPS_PROXY and NO_PROXY.
+# Additional environment variables for the agent, such as SKVALLER_UPLOAD_SLOTS, HTTPS_PROXY and NO_PROXY.
 extraEnv: []
 
-# How many agents are replaced at a time, as a number or a share such as 10%.
+# How many agents a rolling update replaces at a time: a number, or a percentage such as 10%.
 maxUnavailable: 1
 
-# What an agent gets and may take; docs/performance.md has what it needs. The page cache of what it serves comes on top, and
-# is given back under pressure.
+# The agent's resources; docs/performance.md has measurements. Memory usage also shows page cache for the layers it
+# serves, which the kernel reclaims under pressure.
 resources:
   requests:
     cpu: 50m
@@ -147,19 +144,19 @@ resources:
   limits:
     memory: 512Mi
 
-# Agents start before other pods and are not evicted. Empty for no class. With a class of the system, and outside of
-# kube-system, the chart makes the ResourceQuota that GKE wants for it.
+# Agents start before other pods and are not evicted. Empty means no class. For a system class outside kube-system, the
+# chart creates the ResourceQuota that GKE requires.
 priorityClassName: system-node-critical
 
-# All nodes, whatever their taints.
+# Run on all nodes, whatever their taints.
 tolerations:
   - operator: Exists
 
-# Which nodes.
+# The nodes to run on.
 nodeSelector:
   kubernetes.io/os: linux
 
-# Nodes that cannot run a DaemonSet are left out: a pod that waits for one would hold up every upgrade.
+# Excludes nodes that cannot run a DaemonSet, because a pending pod would block every upgrade.
 affinity:
   nodeAffinity:
     requiredDuringSchedulingIgnoredDuringExecution:
@@ -174,34 +171,32 @@ affinity:
               operator: NotIn
               values: [virtual-kubelet]
 
-# The key of a taint that new nodes have until their agent answers: no pod without a toleration starts before its images
-# can come through the mirror. It is your cluster's part to set it on new nodes (--register-with-taints, or the node
-# pool's taints). The pods then may get and patch nodes; a ValidatingAdmissionPolicy (Kubernetes 1.30) holds each of
-# them to taking this taint off its own node. The cluster autoscaler does not count a node as unready for ever, nor look for
-# another, when the key begins with startup-taint.cluster-autoscaler.kubernetes.io/, as in
-# startup-taint.cluster-autoscaler.kubernetes.io/skvaller.
+# The key of a taint that keeps pods off a new node until its agent is ready. You add the taint to new nodes
+# (--register-with-taints, or the node pool's taints), and the agent's pod removes it. The pods get permission to get
+# and patch nodes, and a ValidatingAdmissionPolicy (Kubernetes 1.30) limits each to removing this taint from its own
+# node. With the cluster autoscaler, use startup-taint.cluster-autoscaler.kubernetes.io/skvaller, so that it treats the
+# node as starting and does not add another.
 startupTaint: ""
 
-# Images that are on nodes before a pod needs them; docs/prefetch.md has more.
+# Pull images before pods need them. See docs/prefetch.md.
 prefetch:
-  # Images that every node fetches before a pod needs them, such as docker.io/library/nginx:1.27; at most 100. One copy
-  # comes from the registry, the rest from other nodes. Agents read the list again when it changes.
+  # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100. The registry sends one copy.
+  # Agents reload the list when it changes.
   images: []
-  # How full the nodes' disks may get by it, in percent. A kubelet begins to delete images at 85.
+  # Prefetching stops at this disk usage, in percent. The kubelet starts deleting images at 85.
   diskPercentMax: 75
-  # A Secret of type kubernetes.io/dockerconfigjson in the release's namespace, for private images. Every pod of a node may
-  # use a private image that was fetched this way, also without a pull secret (docs/prefetch.md).
+  # A pull secret in the release's namespace for private images. Every pod on a node can use a prefetched image, even
+  # without a pull secret (docs/prefetch.md).
   pullSecret: ""
   # Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch and
   # unpack it, so that later pods do not wait. Either true, or a list of repositories such as [quay.io/team/*].
   rollouts: false
-  # A new node fetches the images that so many percent of the other nodes of its zone and architecture use, before
-  # startupTaint is taken off it. 0 switches that off; 80 is a good value.
+  # Before startupTaint is removed, a new node prefetches the images used by this percentage of the nodes with its zone
+  # and architecture. 0 disables this; 80 is a good value.
   joinPercent: 0
-  # After so many seconds the taint goes, whatever is missing of these images.
+  # The taint is removed after this many seconds, even if images are missing.
   joinTimeoutSeconds: 300
-  # On how many nodes each image that is in use is at least, in more than one zone if there are several. 0 leaves it to
-  # the pods.
+  # The minimum number of nodes that hold each image in use, spread over zones. 0 disables this.
   copies: 0
 
 # Put images into the cluster without a registry, as skvaller.internal/NAME:TAG. See docs/push.md.
@@ -214,10 +209,10 @@ push:
   # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"].
   registries: []
 
-# SELinux options of the containers. Where SELinux is enforced, only {type: spc_t} may use containerd's socket.
+# SELinux options for the containers. With SELinux enforcing, containerd's socket requires {type: spc_t}.
 seLinuxOptions: {}
 
-# The SecurityContextConstraints that the pods may use, on OpenShift: privileged. Empty elsewhere.
+# On OpenShift, the SecurityContextConstraints for the pods: privileged. Leave it empty elsewhere.
 securityContextConstraints: ""
 
 # Annotations and labels for the pods.
@@ -225,33 +220,33 @@ podAnnotations: {}
 podLabels: {}
 
 podMonitor:
-  # Whether to make a PodMonitor. It needs the Prometheus operator's CustomResourceDefinitions.
+  # Create a PodMonitor. Requires the Prometheus operator.
   enabled: false
-  # How often to scrape.
+  # The scrape interval.
   interval: 30s
-  # Labels that the Prometheus instance selects by.
+  # Labels by which Prometheus selects it.
   labels: {}
 
-  # More relabelings of the target, and of its metrics. The label `instance` is the node's name.
+  # Additional relabelings for the target and its metrics. The `instance` label is the node's name.
   relabelings: []
   metricRelabelings: []
 
 networkPolicy:
-  # Whether to make a NetworkPolicy that opens the ports that other nodes use. It is for clusters that close all others,
-  # and whose network plugin applies policies to pods with the host's network.
+  # Create a NetworkPolicy that opens the agents' ports. Use it in default-deny clusters whose network plugin applies
+  # policies to hostNetwork pods.
   enabled: false
-  # Who may use them, as in a NetworkPolicy's `from`; everybody when empty. Nodes are best named by an ipBlock.
+  # The allowed sources, as in a NetworkPolicy's `from`. Empty allows all. Use an ipBlock for nodes.
   from: []
 
 prometheusRule:
-  # Whether to make a PrometheusRule of alerts. It needs the Prometheus operator's CustomResourceDefinitions.
+  # Create a PrometheusRule with the alerts. Requires the Prometheus operator.
   enabled: false
-  # Labels that the Prometheus instance selects by.
+  # Labels by which Prometheus selects it.
   labels: {}
 
 dashboards:
-  # Whether to make a ConfigMap with the Grafana dashboards.
+  # Create a ConfigMap with the Grafana dashboard.
   enabled: false
-  # The label by which Grafana's sidecar finds it.
+  # Labels by which Grafana's sidecar finds it.
   labels:
     grafana_dashboard: "1"

@@ -91,9 +91,9 @@ tests:
             exp_annotations:
               summary: Pulls on bypasses bypass the mirror.
               description: &bypassed >-
-                The node got new images within the last hour, and its runtime did not ask the agent for any. Run `skvaller
-                doctor` on the node: mostly containerd does not read hosts.toml files, or others than those that name the
-                agent. It is no fault if the images were imported or belong to registries that are not to be mirrored.
+                The node got new images in the last hour without using its agent. Run `skvaller doctor` on the node.
+                Usually containerd does not read hosts.toml files, or reads another directory. Ignore this if the images
+                were imported or their registry is not mirrored.
           - exp_labels: {instance: stopped asking, severity: warning}
             exp_annotations:
               summary: Pulls on stopped asking bypass the mirror.
@@ -217,8 +217,8 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: a sends 20% of requests to the registry itself.
+              summary: 20% of requests on a fall back to the registry.
               description: >-
-                No source answered for these, so the runtime was told to ask the registry, which works, but slower. The
-                log says why ("no source for"): is the registry out of reach from this node, does it need a proxy
-                (HTTPS_PROXY) or a CA (registries), does name resolution work?
+                No source could serve these requests, so the runtime pulled from the registry itself. The agent's log
+                has the reason. Check that the agent can resolve and reach the registry, and whether it needs a proxy
+                (HTTPS_PROXY) or a custom CA.

@@ -1,5 +1,5 @@
-# Alert rules, for Prometheus itself (`rule_files`) as for the chart's PrometheusRule. Each tells in `description` what it
-# means and what to do. None asks for haste: when an agent does not help, runtimes go to their registries.
+# Alert rules for Prometheus (`rule_files`) and for the chart's PrometheusRule. Each description says what to do.
+# None is urgent, because runtimes fall back to the registry when an agent fails.
 groups:
   - name: skvaller
     rules:
@@ -8,23 +8,22 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A node or registry gave {{ $labels.instance }} wrong bytes.
+          summary: "{{ $labels.instance }} received corrupt data from a peer or registry."
           description: >-
-            An object did not have the digest it was asked by. It was not given on, and who gave it is asked no more for
-            it. The log of the agent names who it was ("gave wrong bytes"). Is it always the same node, look for a bad
-            disk or memory there, and remove the image from it; is it the registry, or a cache in front of it, tell
-            whoever runs that.
+            An object did not match its digest. The agent discarded it and avoids its source, which the agent's log
+            names. If it is always the same node, check that node's disk and memory, and remove the image there. If it
+            is the registry or a cache in front of it, tell its operator.
 
       - alert: SkvallerIndexRepaired
         expr: sum by (instance) (increase(skvaller_gossip_audit_mismatches_total[1h])) > 0
         labels:
           severity: warning
         annotations:
-          summary: The index of {{ $labels.instance }} contradicted another node's, and repaired itself.
+          summary: The index on {{ $labels.instance }} was inconsistent and was repaired.
           description: >-
-            What this node knew of another one's content did not have the hash that the other one tells, so it was
-            fetched anew. Pulls are not harmed, but this should never happen: report it, with the versions of all agents
-            (skvaller_build_info) and the log of this one.
+            This node's copy of another node's content list did not match its hash, so it was downloaded again. Pulls
+            are not affected, but this is a bug. Please report it with this agent's log and the versions of all agents
+            (skvaller_build_info).
 
       - alert: SkvallerMembersMissing
         expr: >-
@@ -34,12 +33,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} knows only {{ $value }} of the other agents."
+          summary: "{{ $labels.instance }} sees only {{ $value }} of the other agents."
           description: >-
-            More agents run than this one is in touch with, so it finds less at its peers and asks registries more. Run
-            `skvaller doctor` on the node: it tells whether secret, cluster name and addresses fit. Are the gossip ports
-            (29992 and 29993) open among all nodes? When several clusters are scraped by one Prometheus, and each has a
-            label, compare within it.
+            This agent has fewer peers than it should, so it pulls more from registries. Run `skvaller doctor` on the
+            node to check the secret, cluster name and addresses. Make sure that the gossip ports (29992 and 29993) are
+            open between all nodes. If one Prometheus scrapes several clusters, add their label to this rule.
 
       - alert: SkvallerDown
         expr: up == 0 and on (job, instance) last_over_time(skvaller_build_info[6h])
@@ -47,11 +45,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The agent on {{ $labels.instance }} does not run.
+          summary: The agent on {{ $labels.instance }} is down.
           description: >-
-            The node is there, and its runtime asks the registries for everything. Look at the log of the agent that
-            ended (`kubectl logs --previous`, or `journalctl -u skvaller`). If the agent does run, Prometheus does not
-            reach its metrics port (29994).
+            The node's runtime pulls directly from the registries. Check the agent's last log (`kubectl logs --previous`
+            or `journalctl -u skvaller`). If the agent is running, Prometheus cannot reach its metrics port (29994).
 
       - alert: SkvallerStepsAside
         expr: >-
@@ -61,11 +58,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} sends {{ $value | humanizePercentage }} of requests to the registry itself."
+          summary: "{{ $value | humanizePercentage }} of requests on {{ $labels.instance }} fall back to the registry."
           description: >-
-            No source answered for these, so the runtime was told to ask the registry, which works, but slower. The log
-            says why ("no source for"): is the registry out of reach from this node, does it need a proxy (HTTPS_PROXY)
-            or a CA (registries), does name resolution work?
+            No source could serve these requests, so the runtime pulled from the registry itself. The agent's log has
+            the reason. Check that the agent can resolve and reach the registry, and whether it needs a proxy
+            (HTTPS_PROXY) or a custom CA.
 
       - alert: SkvallerBypassed
         expr: >-
@@ -81,9 +78,9 @@ groups:
         annotations:
           summary: Pulls on {{ $labels.instance }} bypass the mirror.
           description: >-
-            The node got new images within the last hour, and its runtime did not ask the agent for any. Run `skvaller
-            doctor` on the node: mostly containerd does not read hosts.toml files, or others than those that name the
-            agent. It is no fault if the images were imported or belong to registries that are not to be mirrored.
+            The node got new images in the last hour without using its agent. Run `skvaller doctor` on the node. Usually
+            containerd does not read hosts.toml files, or reads another directory. Ignore this if the images were
+            imported or their registry is not mirrored.
 
       - alert: SkvallerRuntimeSilent
         expr: skvaller_store_answers == 0
@@ -91,10 +88,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The containerd of {{ $labels.instance }} does not answer its agent.
+          summary: containerd on {{ $labels.instance }} does not respond to the agent.
           description: >-
-            The agent serves nothing of this node until it does, and says so to the others. Is containerd running, and
-            is its socket where the setting containerd_socket says?
+            The agent cannot share this node's images until containerd responds. Check that containerd is running, and
+            that the setting containerd_socket names its socket.
 
       - alert: SkvallerSwitchedOff
         expr: skvaller_mirroring == 0
@@ -102,21 +99,21 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: The agent on {{ $labels.instance }} mirrors nothing.
+          summary: Mirroring is off on {{ $labels.instance }}.
           description: >-
-            Its kill switch is thrown, so runtimes ask the registries themselves. When what it was thrown for is over,
-            `skvaller mirroring` on the node tells where: `skvaller mirroring on --everywhere` and `skvaller mirroring
-            on` undo it, or the setting `mirroring` in its file.
+            The kill switch is on, so the runtime pulls directly from the registries. `skvaller mirroring` on the node
+            shows where it was set. To undo it, run `skvaller mirroring on` or `skvaller mirroring on --everywhere`, or
+            change `mirroring` in the configuration file.
 
       - alert: SkvallerSettingsRefused
         expr: increase(skvaller_reloads_total{result="refused"}[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: The configuration file of {{ $labels.instance }} is wrong, and was not taken.
+          summary: The configuration file on {{ $labels.instance }} is invalid.
           description: >-
-            The agent goes on with the settings that it had, and would not start with these. Its log names the line and
-            the key ("the settings stay as they are").
+            The agent keeps its previous settings, but it would fail to restart with this file. Its log names the line
+            and the key to fix.
 
       - alert: SkvallerSlowLoop
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(skvaller_event_loop_lag_seconds_bucket[10m]))) > 0.5
@@ -124,30 +121,30 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The agent on {{ $labels.instance }} is late by {{ $value | humanizeDuration }}.
+          summary: The agent on {{ $labels.instance }} lags by {{ $value | humanizeDuration }}.
           description: >-
-            Everything it does waits that long, and at 3 seconds it gives up and restarts. It lacks CPU: look at
-            the node's load and at the limits of the pod. Does it have enough and stays slow, report it.
+            Every request is delayed by this much, and at 3 seconds the agent stops serving and restarts. It is short of
+            CPU: check the node's load and the pod's limits. If it has enough CPU, please report this.
 
       - alert: SkvallerRestarts
         expr: changes(process_start_time_seconds[1h]) > 3 and on (instance) skvaller_build_info
         labels:
           severity: warning
         annotations:
-          summary: The agent on {{ $labels.instance }} restarted {{ $value }} times within an hour.
+          summary: The agent on {{ $labels.instance }} restarted {{ $value }} times in an hour.
           description: >-
-            Meanwhile runtimes go to their registries. The end of its previous log says why (`kubectl logs --previous`,
-            `journalctl -u skvaller`); out of memory is told by the pod's last state.
+            The runtime falls back to the registries during each restart. Check the end of the previous log (`kubectl
+            logs --previous` or `journalctl -u skvaller`), and the pod's last state for OOMKilled.
 
       - alert: SkvallerNameTaken
         expr: sum by (instance) (increase(skvaller_gossip_conflicts_total[10m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: Another node has the name of {{ $labels.instance }}.
+          summary: Another node has the same name as {{ $labels.instance }}.
           description: >-
-            Names of nodes are unique in a cluster; the agent that came later does not start. Give one of them another
-            `name`. Two clusters that share a secret need different `cluster` names.
+            Names must be unique in a cluster, so the agent that came later does not start. Change `name` on one of
+            them. Two clusters that share a secret need different `cluster` names.
 
       - alert: SkvallerIndexBehind
         expr: skvaller_gossip_lag_seconds > 60
@@ -155,10 +152,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The index of {{ $labels.instance }} lacks something for {{ $value | humanizeDuration }}.
+          summary: The index on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind.
           description: >-
-            It knows that other nodes have something new, and does not get it: it is cut off from some of them, or very
-            busy. `skvaller members` on the node shows whom it cannot reach; port 29993 must be open both ways.
+            The agent is missing updates from other nodes, because it cannot reach them or is overloaded. `skvaller
+            members` on the node shows which are unreachable. Port 29993 must be open in both directions.
 
       - alert: SkvallerNotAdvertised
         expr: sum by (instance) (increase(skvaller_gossip_refused_keys_total[1h])) > 0
@@ -167,8 +164,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has more objects than it can advertise."
           description: >-
-            An agent advertises at most 65,536 objects and tags: all tags with their manifests, then the latest objects.
-            Others take the rest from elsewhere. Remove images that nobody uses from this node.
+            An agent advertises at most 65,536 objects and tags: first the tags and their manifests, then the newest
+            objects. Other nodes get the rest elsewhere. Remove unused images from this node.
 
       - alert: SkvallerStrangers
         expr: >-
@@ -177,10 +174,10 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: Somebody without the cluster's secret keeps knocking at {{ $labels.instance }}.
+          summary: Clients without the cluster secret keep connecting to {{ $labels.instance }}.
           description: >-
-            They got nothing. Mostly it is an agent with another secret (a rotation that was not finished, another
-            cluster with these seeds) or a port scanner; `skvaller doctor` on the node counts them.
+            They were refused. Usually this is a port scanner, or an agent with another secret: from an unfinished
+            rotation, or from another cluster with the same seeds. `skvaller doctor` on the node counts the attempts.
 
       - alert: SkvallerSlotsTaken
         expr: skvaller_uploads / skvaller_upload_slots > 0.95
@@ -188,10 +185,10 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "{{ $labels.instance }} gives as many blobs at once as it may."
+          summary: All upload slots on {{ $labels.instance }} are in use.
           description: >-
-            Further nodes are sent to other holders. Is that one node for long, it may be the only one that has a popular
-            image; is it all of them, raise upload_slots if their network is not the limit.
+            Further requests go to other nodes. If only this node is affected, it may be the only one with a popular
+            image. If all nodes are, and their network is not saturated, raise upload_slots.
 
       - alert: SkvallerPushedImagesAtRisk
         expr: max(skvaller_pushed_images_under_replicated) > 0
