@@ -217,7 +217,7 @@ def _configure_containerd(
     elif not found.config_path:
         lines = lines_to_add(documents, version, certs_dir)
         print(
-            f"This containerd reads no hosts.toml files, so no pull comes through the mirror. Add this to {file}\n"
+            f"This containerd reads no hosts.toml files, so its pulls bypass the mirror. Add this to {file}\n"
             f"and restart containerd, or let `skvaller configure --enable` add it:\n\n{lines}",
             file=sys.stderr,
         )

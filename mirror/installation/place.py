@@ -68,7 +68,7 @@ def hidden_by(path: Path) -> Path | None:
 def trouble_with(file: Path) -> str:
     """Why a service of root's cannot use the program, or should not; "" when it can."""
     if not file.exists():
-        return f"{file} is not there"
+        return f"{file} does not exist"
     for path in {file, Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix)}:
         real = path.resolve()
         if hidden := hidden_by(real):

@@ -186,5 +186,5 @@ def sweep(root: Path, files: Iterable[Path]) -> list[Change]:
                 shutil.rmtree(leftover, ignore_errors=True)
             else:
                 leftover.unlink(missing_ok=True)
-            changes.append(Change(leftover, Action.REMOVED, "an interrupted run had left it"))
+            changes.append(Change(leftover, Action.REMOVED, "left by an interrupted run"))
     return changes

@@ -154,9 +154,9 @@ def text_with_mirror(
             table = known.get(prefix, {})
             place = _place(str(table.get("location") or prefix), mirror, ports)
             if prefix in outranked:
-                skipped[prefix] = f"{outranked[prefix]} has it too and comes later; give that a name that comes before"
+                skipped[prefix] = f"{outranked[prefix]} overrides it; rename that file so that it sorts earlier"
             elif not table and wildcard is not None:
-                skipped[prefix] = f"{wildcard} stands for it; give it a [[registry]] of its own"
+                skipped[prefix] = f"{wildcard} covers it; give it a [[registry]] of its own"
             elif reason := _why_not(registry, table, place, mode, unsigned=unsigned):
                 skipped[prefix] = reason
             else:
@@ -188,11 +188,11 @@ def _why_not(registry: str, table: Table, place: str | None, mode: Mode, *, unsi
     if table.get("blocked"):
         return "it is blocked"
     if registry in {"localhost", "127.0.0.1"}:
-        return f"it would stand for {registry}:5000 and every other port too; name it with its port"
+        return f"it would also match {registry}:5000 and every other port; name it with its port"
     if place is None:
-        return "it is at a port, and that cannot stand in a path; give it one with --registry-ports"
+        return "its name has a port, which a path cannot contain; give it a port with --registry-ports"
     if not unsigned:
-        return "its signatures would not be found by way of a path; give it a port with --registry-ports"
+        return "its signatures would not be found through a path; give it a port with --registry-ports"
     if table.get("mirror") and mode is Mode.KEEP:
         return "it has mirrors of its own, which are kept"
     return ""
@@ -201,7 +201,7 @@ def _why_not(registry: str, table: Table, place: str | None, mode: Mode, *, unsi
 def _configure(ours: Path, options: RegistriesConf, skipped: list[Change]) -> Change:
     old = read(ours)
     if old is not None and not old.startswith(MADE):
-        raise FileTextError("it is there, and not by our hand")
+        raise FileTextError("it exists, and `skvaller configure` did not write it")
     new, reasons = _text(ours, options, old)
     skipped += [Change(ours, Action.SKIPPED, f"{prefix}: {reason}") for prefix, reason in reasons.items()]
     if new == old:
@@ -261,7 +261,7 @@ def _tables(document: Table) -> Iterator[tuple[str, Table]]:
     if "registries" in document:
         tables = _tables_of_version_1(document["registries"])
     if not isinstance(tables, list):
-        raise FileTextError("`registry` in a registries.conf is no list of tables")
+        raise FileTextError("`registry` in a registries.conf is not a list of tables")
     for table in tables:
         mirrors = table.get("mirror", []) if isinstance(table, dict) else None
         if not isinstance(mirrors, list) or not all(isinstance(each, dict) for each in mirrors):

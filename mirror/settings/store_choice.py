@@ -38,7 +38,7 @@ async def choose_store(settings: Settings) -> tuple[str, str]:
     if name := wants_layout(settings):
         return LAYOUT, f"{name} is set"
     if has_blobs(settings.layout_dir):
-        return LAYOUT, f"{settings.layout_dir} has images from before"
+        return LAYOUT, f"{settings.layout_dir} already has images"
     if await _has_images(settings.containerd_socket) or await _comes(settings.containerd_socket):
         return CONTAINERD, f"it runs at {settings.containerd_socket}"
     return LAYOUT, f"no containerd with images answers at {settings.containerd_socket}"

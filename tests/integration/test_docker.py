@@ -110,7 +110,7 @@ async def test_hosts_with_the_containerd_store_share_images_of_every_registry(la
     async with two_hosts(lab, CONTAINERD_STORE, **{"insecure-registries": [plain.address]}) as (hub, first, second):
         await hub.publish("library/old:v1")
         await first.run("docker pull old:v1")
-        before, daemon_json = await files(first), second.path("/etc/docker/daemon.json")
+        before = await files(first)
         said = await first.run(f"{SKVALLER} install")
         assert PROOF in said
         assert "daemon.json" not in said
@@ -124,14 +124,18 @@ async def test_hosts_with_the_containerd_store_share_images_of_every_registry(la
         assert sum(map(plain.bytes_sent, base.layers())) == base.size()
 
         # So must a registry that is added later, here a private one.
-        await private.publish("team/secret:v1")
-        settings = json.loads(daemon_json.read_text())
-        daemon_json.write_text(json.dumps(settings | {"insecure-registries": [plain.address, private.address]}))
-        await second.run("systemctl reload docker")
-        await eventually(partial(works, second, f"grep 29990 /etc/docker/certs.d/{private.address}/hosts.toml"), 20)
-        pull = f"docker pull {private.address}/team/secret:v1"
-        assert not await works(second, pull)
-        await second.run(f"echo secret | docker login --username me --password-stdin {private.address} && {pull}")
+        secret = await private.publish("team/secret:v1")
+        pull, written = f"docker pull {private.address}/team/secret:v1", f"/etc/docker/certs.d/{private.address}"
+        for machine in (second, first):
+            daemon_json = machine.path("/etc/docker/daemon.json")
+            text = daemon_json.read_text()
+            daemon_json.write_text(text.replace(f'"{plain.address}"', f'"{plain.address}", "{private.address}"'))
+            await machine.run("systemctl reload docker")
+            await eventually(partial(works, machine, f"grep 29990 {written}/hosts.toml"), 20)
+            assert not await works(machine, pull)
+            await machine.run(f"echo secret | docker login -u me --password-stdin {private.address} && {pull}")
+            daemon_json.write_text(text)
+        assert sum(map(private.bytes_sent, secret.layers())) == secret.size()
 
         await prefetching_fills_docker(hub, first, second)
         hub.forget()

@@ -11,7 +11,7 @@ from mirror.installation import place
 
 def test_a_program_that_the_service_cannot_see_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "skvaller"
-    assert "is not there" in place.trouble_with(program)
+    assert "does not exist" in place.trouble_with(program)
     program.touch()
     monkeypatch.setattr(place, "HIDDEN", (tmp_path,))
     assert f"is below {tmp_path}" in place.trouble_with(program)
