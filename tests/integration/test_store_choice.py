@@ -36,7 +36,7 @@ async def test_containerds_store_is_used_where_it_runs_unless_the_layout_was(lab
     set_before = Settings(containerd_socket=node.socket, layout_dir=usual / "elsewhere")
     assert await choose_store(set_before) == ("oci-layout", "layout_dir is set")
     had_images(usual)
-    assert await choose_store(settings) == ("oci-layout", f"{usual} has images from before")
+    assert await choose_store(settings) == ("oci-layout", f"{usual} already has images")
     assert await choose_store(Settings(store="containerd", layout_dir=usual)) == ("containerd", "")
 
 

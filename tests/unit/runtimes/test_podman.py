@@ -168,7 +168,10 @@ def test_what_a_later_file_has_is_told_and_not_repeated(tmp_path: Path) -> None:
     )
     changes = configure(RegistriesConf(file, MIRROR, ["docker.io", "a.io", "quay.io"]))
     assert [change.action for change in changes] == [Action.CREATED, Action.SKIPPED, Action.SKIPPED]
-    assert [change.detail.partition(" has")[0] for change in changes[1:]] == ["a.io/x: zzz.conf", "docker.io: zzz.conf"]
+    assert [change.detail.partition(" over")[0] for change in changes[1:]] == [
+        "a.io/x: zzz.conf",
+        "docker.io: zzz.conf",
+    ]
     written = tomllib.loads((tmp_path / "registries.conf.d" / DROP_IN).read_text())["registry"]
     assert [table["prefix"] for table in written] == ["a.io", "quay.io"]
 
@@ -260,7 +263,7 @@ def test_a_mirror_over_tls_on_ipv6_is_written_as_podman_reads_it() -> None:
         ("registries.conf", '[[registry]]\nprefix = "docker.io"\nmirror = [1]\n', "not a table"),
         ("registries.conf", '[[registry]]\nprefix = "docker.io"\nmirror = "x"\n', "not a table"),
         ("registries.conf", '[[registry]]\nprefix = "docker.io"\nx = [1]\n', "cannot be repeated"),
-        (f"registries.conf.d/{DROP_IN}", "# mine\n", "not by our hand"),
+        (f"registries.conf.d/{DROP_IN}", "# mine\n", "did not write it"),
     ],
 )
 def test_what_cannot_be_repeated_is_told_and_nothing_is_touched(
