@@ -266,7 +266,7 @@ class Node:
             return self._conversation.answer(name, payload)
         other = self._replica.membership.others.get(name)
         if other is None or self._transport is None:
-            raise UnansweredError(f"{name} is no member")
+            raise UnansweredError(f"{name} is not a member")
         with self._conversation.asking(name, payload) as (question, answered):
             self._perform([Send(self._replica.sender(), other.member, question)])
             try:
@@ -335,7 +335,7 @@ class Node:
                 case Conflict(other):
                     if self._seeker is not None:
                         self._seeker.cancel()
-                    self._fail(DuplicateNameError(f"another node of the name {other.name} runs at {other.address}"))
+                    self._fail(DuplicateNameError(f"another node named {other.name} runs at {other.address}"))
         self._set_timer()
 
     def _load_counter(self) -> int:
@@ -411,7 +411,7 @@ class Node:
     def _refused(self, address: str) -> None:
         self.counters.refused_connections += 1
         if address:
-            self._tell_refused(f"{address} does not show the secret of this cluster")
+            self._tell_refused(f"{address} does not have this cluster's secret")
 
     def _unsent(self) -> None:
         self.counters.dropped["unsent"] += 1

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 _CONNECTION: Final = {
     errno.ECONNREFUSED: "the connection{to} was refused",
-    errno.ECONNRESET: "the connection{to} broke off",
-    errno.EPIPE: "the connection{to} broke off",
-    errno.EHOSTUNREACH: "there is no way{to}",
-    errno.ENETUNREACH: "there is no way{to}",
-    errno.ETIMEDOUT: "no answer came in time",
+    errno.ECONNRESET: "the connection{to} was reset",
+    errno.EPIPE: "the connection{to} was reset",
+    errno.EHOSTUNREACH: "there is no route{to}",
+    errno.ENETUNREACH: "there is no route{to}",
+    errno.ETIMEDOUT: "the request timed out",
 }
 _NUMBER: Final = re.compile(r"\[Errno (\d+)\]")
 _OF_GRPC: Final = re.compile(r"failed to connect to all addresses; last error: .* error: ")

@@ -53,6 +53,6 @@ def _ask(host: str, loop: asyncio.AbstractEventLoop, future: asyncio.Future[list
     except OSError as error:
         answer = error
     except UnicodeError as error:  # a label that is empty or too long
-        answer = OSError(f"{host!r} is no host name: {error}")
+        answer = OSError(f"{host!r} is not a host name: {error}")
     with suppress(RuntimeError):  # the loop is closed: nobody waits any more
         loop.call_soon_threadsafe(future.set_result, answer)

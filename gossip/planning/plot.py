@@ -59,12 +59,12 @@ def to_svg(report: Report) -> str:
     seconds = report.timeline
     charts = (
         _Chart(
-            "What 99 % of changes take to a node at most (ms), by the second in which they were made",
+            "Propagation delay, 99th percentile (ms), by the time of the change",
             [None if at.p99_s is None else at.p99_s * 1000 for at in seconds],
             decades=True,
         ),
-        _Chart("Bytes to a node (KB/s)", [at.bytes_in / 1000 for at in seconds]),
-        _Chart("Pairs of running nodes of which one does not see the other", [at.hidden_pairs for at in seconds]),
+        _Chart("Gossip traffic per node (KB/s)", [at.bytes_in / 1000 for at in seconds]),
+        _Chart("Pairs of running nodes in which one is hidden from the other", [at.hidden_pairs for at in seconds]),
     )
     height = TOP + len(charts) * (CHART_HEIGHT + GAP)
     lines = [

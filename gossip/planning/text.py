@@ -26,21 +26,21 @@ def _lines(report: Report) -> Iterator[str]:
         f"({report.model} model, seed {scenario.seed}).{ended}"
     )
     yield from _table(
-        ("From a change to each other node", "changes", "p50", "p99", "max", "not arrived"),
+        ("Propagation delay", "changes", "p50", "p99", "max", "not arrived"),
         [
             (part.when, str(part.changes), *map(_milliseconds, (part.p50_s, part.p99_s, part.max_s)), str(part.missing))
             for part in report.propagation
         ],
     )
     yield from _table(
-        ("What a node gets", "KB/s", "messages/s", "KB/s, the busiest node's most"),
+        ("Gossip traffic per node", "KB/s", "messages/s", "peak KB/s"),
         [
             (part.when, f"{part.bytes_in / 1000:.2f}", f"{part.messages_in:.1f}", f"{part.bytes_in_max / 1000:.2f}")
             for part in report.traffic
         ],
     )
     yield from _table(
-        ("Deaths", "nodes", "first suspected after", "first hidden", "hidden everywhere"),
+        ("Failure detection", "nodes", "first suspected after", "first hidden", "hidden everywhere"),
         [
             (
                 f"{part.what} at {part.at_s:g} s",
@@ -51,15 +51,15 @@ def _lines(report: Report) -> Iterator[str]:
         ],
     )
     yield from _table(
-        ("Partitions", "all see all again after", "most pairs of one side hidden"),
+        ("Partitions", "healed after", "most hidden pairs within a side"),
         [
             (f"from {part.at_s:g} s for {part.for_s:g} s", _seconds(part.healed_s), str(part.hidden_within_max))
             for part in report.healings
         ],
     )
     yield ""
-    yield f"Nodes that ran and were not cut off: accused {report.accusations} times, called DOWN {report.false_downs}."
-    yield f"Pairs of running nodes of which one did not see the other, at most: {report.hidden_pairs_max}."
+    yield f"False alarms about healthy nodes: suspected {report.accusations} times, declared DOWN {report.false_downs}."
+    yield f"Pairs of running nodes in which one was hidden from the other, at most: {report.hidden_pairs_max}."
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:

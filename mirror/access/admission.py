@@ -138,7 +138,7 @@ class Switched:
         if not policy.mirroring:
             return "nothing is mirrored"
         if policy.is_protected(registry) and not Protection.parse(request.protection).covers(registry):
-            return f"{registry} is protected, and who asks does not say that it keeps to that"
+            return f"{registry} is protected, and the requesting node does not enforce that rule"
         return ""
 
 

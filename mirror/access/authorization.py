@@ -173,7 +173,7 @@ class Authorization:
         except RefusedError:
             self._private.add(request.repository, self._clock() + NO_S)
         except SourceError as error:
-            log.info("whether %s is public is not known: %s", request.repository, error)
+            log.info("cannot check whether %s is public: %s", request.repository, error)
         return None
 
     def _hash(self, authorization: str | None) -> bytes:

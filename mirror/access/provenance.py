@@ -98,7 +98,7 @@ class Provenance:
         if len(self._origins) > OBJECTS_MAX:
             self._origins.popitem(last=False)
         if not self._may(protection, repository, origins):
-            raise NotFoundError(f"{digest} is not known here as an object of {repository}")
+            raise NotFoundError(f"{digest} is not stored here under {repository}")
 
     def _kept_to(self, request: Request) -> Protection:
         """What this node protects, and the member that asks."""

@@ -50,7 +50,7 @@ def _invalidate(options: argparse.Namespace) -> int:
     except AgentError as error:
         complain(error)
         return 1
-    print(f"{answer['image']} is asked for anew at its next pull, on all nodes")
+    print(f"{answer['image']} will be resolved again at its next pull, on all nodes")
     return 0
 
 

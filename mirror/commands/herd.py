@@ -59,7 +59,7 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     for root in roots:
         yield from tree(root, 0)
     if herd["unasked"]:
-        yield f"{herd['unasked']} of these could not be asked in time"
+        yield f"{herd['unasked']} of these did not respond in time"
 
 
 def _state(node: dict[str, Any], size: int) -> str:
@@ -68,4 +68,4 @@ def _state(node: dict[str, Any], size: int) -> str:
         if givers := node.get("in_pieces"):
             source = f" in pieces from {', '.join(map(printable, givers))}"
         return progress_text(node["done"], size) + source
-    return "has it" if node["held"] else "no more is known" if node["answers"] else "was not asked, or does not answer"
+    return "has it" if node["held"] else "no details" if node["answers"] else "no response"

@@ -78,10 +78,10 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
     yield from transfer_lines(view["transfers"])
     yield ""
     if prefetched := list(islice(node_rows(view.get("prefetch", {}), only_open=True), PREFETCHES_SHOWN)):
-        yield "fetched before pods need it:"
+        yield "prefetching:"
         yield from (printable("  ".join(row)).rstrip() for row in prefetched)
         yield ""
-    yield "last given:"
+    yield "recently served:"
     for pull in view["pulls"][:PULLS_SHOWN]:
         at = time.strftime("%H:%M:%S", time.localtime(pull["at"]))
         source = " ".join(filter(None, (pull["source"].replace("_", " "), pull["holder"])))

@@ -29,7 +29,7 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
     """Transfers (`mirror.local_api.views.Views.transfers`) in lines for people."""
     answers, fetching = transfers["answers"], transfers["fetching"]
     if not answers and not fetching:
-        yield "nothing moves"
+        yield "no transfers"
         return
     if answers:
         rows = [
@@ -56,7 +56,7 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
             for each in fetching
         ]
         yield ""
-        yield from table_lines(["fetched for all", "object", "from", "readers ", "done "], rows)
+        yield from table_lines(["shared download", "object", "from", "readers ", "done "], rows)
 
 
 def progress_text(done: int, size: int | None) -> str:

@@ -52,7 +52,7 @@ class What(StrEnum):
     """The registry gives this client nothing for now (429)."""
 
     HEDGED = "hedged"
-    """It was slow to answer, so another one was asked as well."""
+    """It was slow, so another one was tried as well."""
     STALLED = "stalled"
     """It gave much less than others do, and was left."""
     RESUMED = "resumed"
@@ -96,17 +96,17 @@ _NAMES: Final = {"store": "the store", "peer": "a peer", "upstream": "the regist
 _ABSENT: Final = {"store": "not in the store", "peer": "no peer has it", "upstream": "the registry does not have it"}
 _WORDS: Final = {
     What.STALE: "{} no longer has it",
-    What.FULL: "{} has no upload slot free",
+    What.FULL: "{} has no free upload slot",
     What.UNAVAILABLE: "{} is unavailable",
     What.CORRUPT: "{} gave wrong bytes",
     What.REFUSED: "{} refused",
-    What.OVER_QUOTA: "{} gives no more for now",
-    What.HEDGED: "{} was slow to answer, so another one was asked",
+    What.OVER_QUOTA: "{} is rate limiting",
+    What.HEDGED: "{} was slow, so another one was tried",
     What.STALLED: "{} was too slow",
-    What.RESUMED: "went on from {}",
+    What.RESUMED: "resumed from {}",
     What.LED: "this node fetched it for others",
     What.FOLLOWED: "{} was fetching it",
-    What.ESCAPED: "no other node gave it in time",
+    What.ESCAPED: "no other node sent it in time",
 }
 
 

@@ -39,8 +39,8 @@ def add_agent_option(parser: argparse.ArgumentParser) -> None:
         type=_agent_url,
         default=client_url(),
         metavar="URL",
-        help="where this machine's agent listens for clients. Unless it is given, the port is that of "
-        f"SKVALLER_CLIENT_PORT or of {SETTINGS_FILE} [default: %(default)s]",
+        help="the URL of the agent's client port. By default the port comes from "
+        f"SKVALLER_CLIENT_PORT or {SETTINGS_FILE} [default: %(default)s]",
     )
 
 
@@ -51,7 +51,7 @@ def _agent_url(text: str) -> str:
             return text
     except ValueError:  # of the port
         pass
-    raise argparse.ArgumentTypeError(f"{text!r} is not like http://127.0.0.1:29990")
+    raise argparse.ArgumentTypeError(f"{text!r} is not a URL such as http://127.0.0.1:29990")
 
 
 def ask_agent(url: str, question: str, **query: str) -> Any:
@@ -88,7 +88,7 @@ def _send(method: str, url: str, path: str, query: Mapping[str, str], headers: M
             why,
         ) from error
     except (ValueError, HTTPException) as error:
-        raise AgentError(f"what answers at {url} is no agent: name the agent's client port with --agent") from error
+        raise AgentError(f"the server at {url} is not an agent: name the agent's client port with --agent") from error
 
 
 def _reason(error: HTTPError) -> str:

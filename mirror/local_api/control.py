@@ -80,7 +80,7 @@ def control_routes(
 
     def check(request: Request) -> None:
         if not may(request):
-            raise PermissionError("this concerns all nodes and takes the cluster secret: name its file (--secret-file)")
+            raise PermissionError("this affects all nodes and requires the cluster secret: pass --secret-file")
 
     async def mirroring(request: Request) -> Response:
         if request.method == "POST":
@@ -100,7 +100,7 @@ def control_routes(
     async def invalidation(request: Request) -> Response:
         repository, reference = parse_image_name(request.query_params.get("image", ""))
         if not isinstance(reference, Tag):
-            raise InvalidReferenceError("a digest always means the same: name a tag")
+            raise InvalidReferenceError("a digest cannot be invalidated: name a tag")
         check(request)
         log.info("%s invalidates %s:%s", await asyncio.to_thread(read_caller, request), repository, reference)
         agents.invalidate(repository, reference, clock())

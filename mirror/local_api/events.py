@@ -40,7 +40,9 @@ class EventStream:
     async def listen(self, _: Request) -> Response:
         """The endpoint; 503 when there are too many listeners."""
         if self._listeners >= LISTENERS_MAX:
-            return Response(orjson.dumps({"error": f"{LISTENERS_MAX} are listening already"}), 503)
+            return Response(
+                orjson.dumps({"error": f"{LISTENERS_MAX} clients are already subscribed, which is the limit"}), 503
+            )
         headers = {"Cache-Control": "no-store"}
         return StreamingResponse(self._events(), media_type="text/event-stream", headers=headers)
 

@@ -42,7 +42,7 @@ class KnownObjects:
             keys = await self.node.keys_beginning_with(content_prefix(begins))
             found = {digest for key in keys if (digest := str(content_digest(key))).startswith(begins)}
         if not found:
-            raise QuestionError(404, f"no object is known here whose digest begins with {begins}")
+            raise QuestionError(404, f"no known digest begins with {begins}")
         if len(found) > 1:
             some = ", ".join(sorted(found)[:NAMED_MAX])
             raise QuestionError(400, f"{len(found)} digests begin with {begins}, such as {some}: give more digits")

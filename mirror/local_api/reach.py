@@ -118,7 +118,7 @@ class Reach:
         """How this node sees the member that the query names."""
         member = self._node.member(query.get("name", ""))
         if member is None:
-            raise QuestionError(404, "name: no member that is known here")
+            raise QuestionError(404, "name: unknown member")
         return asdict(await self._look(member))
 
     async def _look(self, member: Member) -> Sight:

@@ -61,60 +61,58 @@ class Metrics:
         self._registries: set[str] = set()
         self._faces: dict[str, FaceObserver] = {}
         self.requests = self._counter(
-            "requests", "Answers given, by status class, source and registry.", "face", "status", "source", "registry"
+            "requests", "Responses, by status class, source and registry.", "face", "status", "source", "registry"
         )
         self.bytes = self._counter(
-            "content_bytes", "Bytes of content given to clients and peers.", "face", "source", "registry"
+            "content_bytes", "Bytes of content served to clients and peers.", "face", "source", "registry"
         )
-        self.pulls = self._counter("pulls", "Images given to clients, by where their manifest came from.", "source")
+        self.pulls = self._counter("pulls", "Image pulls, by the source of the manifest.", "source")
         self.incomplete = self._counter(
-            "incomplete_answers", "Answers that ended before their last byte (either side broke off).", "face", "source"
+            "incomplete_answers", "Responses that either side aborted before the last byte.", "face", "source"
         )
         self.refused = self._counter("refused_requests", "Requests refused before they were read.", "face", "reason")
         self.first_byte = self._histogram(
-            "first_byte_seconds", "From a client's request to its first byte.", _FIRST_BYTE_S, "source", "zone"
+            "first_byte_seconds", "Time from a client's request to the first byte.", _FIRST_BYTE_S, "source", "zone"
         )
         self.throughput = self._histogram(
             "throughput_bytes_per_second",
-            "Rate at which clients got contents of 1 MB or more, from the first byte on.",
+            "Throughput to clients for objects of 1 MB or more, after the first byte.",
             _THROUGHPUT_BYTES_S,
             "source",
             "zone",
         )
-        self.peer_bytes = self._counter(
-            "peer_bytes", "Bytes of content fetched from peers, in this zone or others.", "zone"
-        )
-        self.upstream_bytes = self._counter("upstream_bytes", "Bytes of content fetched from registries.", "registry")
+        self.peer_bytes = self._counter("peer_bytes", "Bytes downloaded from peers, by zone.", "zone")
+        self.upstream_bytes = self._counter("upstream_bytes", "Bytes downloaded from registries.", "registry")
 
-        self.misses = self._counter("misses", "Sources that did not give an object, and why.", "source", "reason")
+        self.misses = self._counter("misses", "Cache misses and failed sources, by reason.", "source", "reason")
         self.deleted_tags = self._counter(
             "deleted_tags_served", "Requests for a tag that the registry has deleted, served from nodes.", "registry"
         )
-        self.hedges = self._counter("hedges", "Second peers asked because the first was slow to answer.")
-        self.stalls = self._counter("stalls", "Peers left because they gave much less than others do.")
-        self.resumes = self._counter("resumes", "Answers that went on from another source, by that source.", "source")
+        self.hedges = self._counter("hedges", "Requests sent to a second peer because the first was slow.")
+        self.stalls = self._counter("stalls", "Downloads moved away from a peer that was too slow.")
+        self.resumes = self._counter("resumes", "Responses resumed from another source, by that source.", "source")
 
-        self.herd = self._counter("herd", "Objects fetched together: led, followed or escaped to upstream.", "role")
-        self.suspected = self._counter("suspected_deliveries", "Objects delivered whole that were not committed.")
-        self.blamed = self._counter("blamed_deliveries", "Objects whose bytes were found to be wrong.")
-
-        self.uploads = self._gauge("uploads", "Upload slots that are taken: blobs that peers are being given.")
-        self.upload_slots = self._gauge("upload_slots", "Upload slots in all.")
-        self.transfers = self._gauge("transfers", "Objects in flight on this node that others can share.")
-        self.store_events = self._counter("store_events", "Changes told by the node's store.", "event")
-        self._store_event = cache(self.store_events.labels)
-        self.store_answers = self._gauge("store_answers", "Whether the runtime whose content is served answers.")
-        self.loop_lag = self._histogram(
-            "event_loop_lag_seconds", "How late the event loop is, asked twice a second.", _LAG_S
+        self.herd = self._counter("herd", "Downloads shared between nodes, by this node's role.", "role")
+        self.suspected = self._counter(
+            "suspected_deliveries", "Objects served in full that the runtime did not commit."
         )
+        self.blamed = self._counter("blamed_deliveries", "Objects that did not match their digest.")
+
+        self.uploads = self._gauge("uploads", "Upload slots in use.")
+        self.upload_slots = self._gauge("upload_slots", "Total upload slots.")
+        self.transfers = self._gauge("transfers", "Downloads in progress that other requests can share.")
+        self.store_events = self._counter("store_events", "Changes in the node's store.", "event")
+        self._store_event = cache(self.store_events.labels)
+        self.store_answers = self._gauge("store_answers", "Whether containerd responds to the agent.")
+        self.loop_lag = self._histogram("event_loop_lag_seconds", "Event loop lag, sampled twice a second.", _LAG_S)
         self._gauge("build_info", "Always 1; the version is in the label.", "version").labels(version).set(1)
         ProcessCollector(registry=self.registry)
-        self.mirroring = self._gauge("mirroring", "Whether anything is mirrored (the kill switch).")
-        self.reloads = self._counter("reloads", "Times that the settings were read again while it ran.", "result")
+        self.mirroring = self._gauge("mirroring", "1 while mirroring is on, 0 while the kill switch is.")
+        self.reloads = self._counter("reloads", "Configuration reloads, by result.", "result")
         for result in ("done", "refused"):  # an alert sees the first one only if there was a zero before
             self.reloads.labels(result)
 
-        self.prefetches = self._counter("prefetches", "Images that were to be fetched ahead, by result.", "result")
+        self.prefetches = self._counter("prefetches", "Prefetch jobs, by result.", "result")
         for result in PREFETCH_RESULTS:
             self.prefetches.labels(result)
         self.rollout_guesses = self._counter(
@@ -122,9 +120,9 @@ class Metrics:
         )
         for result in ("hit", "late", "miss"):
             self.rollout_guesses.labels(result)
-        self.prefetched_bytes = self._counter("prefetched_bytes", "Bytes of the images that were fetched ahead.")
-        self.prefetch_pauses = self._counter("prefetch_pauses", "Times that prefetching gave way to a pod's pull.")
-        self.prefetch_waiting = self._gauge("prefetch_waiting", "Images that are being fetched ahead, or wait for it.")
+        self.prefetched_bytes = self._counter("prefetched_bytes", "Bytes of prefetched images.")
+        self.prefetch_pauses = self._counter("prefetch_pauses", "Times that prefetching paused for a pod's pull.")
+        self.prefetch_waiting = self._gauge("prefetch_waiting", "Prefetch jobs that are running or queued.")
 
         self.containers = self._counter(
             "containers", "New containers, by whether their image was here before their pod, or pulled for it.", "image"
@@ -140,7 +138,9 @@ class Metrics:
             "pushed_images_under_replicated", "Pushed images in the cluster that have too few copies."
         )
         self.pushed_bytes = self._gauge("pushed_bytes", "Bytes of pushed images on this node.")
-        self.pushed_bytes_max = self._gauge("pushed_bytes_max", "The limit of those bytes; 0 while push is off.")
+        self.pushed_bytes_max = self._gauge(
+            "pushed_bytes_max", "The limit for pushed images on this node; 0 while push is off."
+        )
 
     def _counter(self, name: str, help_text: str, *labels: str) -> Counter:
         return Counter(f"skvaller_{name}", help_text, labels, registry=self.registry)

@@ -180,7 +180,7 @@ function herdRow(node, size, rates) {
   const name = [element("b", {}, node.name), node.zone ? ` ${node.zone}` : ""];
   if (node.in_pieces?.length) name.push(element("span", { class: "why" }, ` in pieces from ${node.in_pieces.join(", ")}`));
   if (node.taking) return flow(node.giver ? name : [...name, " ", badge("upstream")], node.done, size, rates.of(node.name, node.done));
-  const why = node.held ? "has it" : node.answers ? "status unknown" : "was not asked, or does not answer";
+  const why = node.held ? "has it" : node.answers ? "status unknown" : "no response";
   return element("div", { class: "flow" }, element("span", {}, ...name), element("span", { class: "why" }, why));
 }
 

@@ -95,7 +95,7 @@ class OwnConnection:
         with closing(await self._get("HEAD", request)) as response:
             root = read_descriptor(request, response)
         if root is None:
-            raise UnavailableError("the agent's own client port does not say what the name means")
+            raise UnavailableError("the agent could not resolve the image's name")
         data = await self._manifest(root.digest)
         images = [each for each in descriptors(data) if each.kind is Kind.MANIFEST]
         if not images:
@@ -145,7 +145,7 @@ class OwnConnection:
             raise PullFailedError(f"the registry refuses it {shown}")
         if response.status == 404:
             raise PullFailedError("the registry does not have it")
-        raise UnavailableError(f"no source gives it now ({response.status})")
+        raise UnavailableError(f"no source is available now ({response.status})")
 
     async def _ask(self, method: str, request: Request) -> Response:
         query = urlencode({"ns": self.repository.registry})

@@ -247,7 +247,7 @@ def _endpoint(values: Mapping[str, Any]) -> Endpoint:
     """Raises `TableError` for keys that do not fit each other."""
     certificate, key = values.get("client_certificate_file"), values.get("client_key_file")
     if key and not certificate:
-        raise TableError(("client_key_file",), "a client_certificate_file beside it, whose key it is")
+        raise TableError(("client_key_file",), "effect only together with client_certificate_file")
     if certificate:
         try:
             tls_context(certificate=(certificate, key))
@@ -274,7 +274,7 @@ def _read_mirrors(value: object) -> tuple[Endpoint, ...]:
 def _read_file(value: object) -> Path:
     path = Path(str(value))
     if not path.is_file():
-        raise ValueError(f"a file in PEM ({path} is no file)")
+        raise ValueError(f"a file in PEM ({path} is not a file)")
     return path
 
 

@@ -174,7 +174,7 @@ class Upstream:
             raise UnavailableError(f"{server} answered {response.status}")
         token = read_token(await _read(response, TOKEN_BYTES_MAX, server))
         if token is None:
-            raise UnavailableError(f"{server} gave no token")
+            raise UnavailableError(f"{server} sent no token")
         return token
 
     async def greet(self, registry: str, authorization: str | None) -> None:
@@ -206,7 +206,7 @@ class Upstream:
         try:
             body = await _read(response, LISTING_BYTES_MAX, registry)
         except UnavailableError as error:
-            raise UnusableError(f"the list cannot be passed on whole: {error}") from error
+            raise UnusableError(f"the list is incomplete or too large: {error}") from error
         return Listing.read(response.headers, body)
 
     def _itself(self, registry: str) -> Endpoint:
@@ -306,7 +306,7 @@ class Upstream:
         data = await _read(response, MANIFEST_BYTES_MAX, registry)
         media_type = read_manifest_type(read_media_type(request, response), data)
         if media_type is None:
-            raise UnavailableError(f"{registry} gave no manifest, but {response.headers.get('Content-Type')!r}")
+            raise UnavailableError(f"{registry} sent no manifest, but {response.headers.get('Content-Type')!r}")
         reference = request.reference
         if isinstance(reference, Digest) and not reference.matches(data):
             raise CorruptError(f"{len(data)} bytes from {registry} are not {reference}")
@@ -367,7 +367,7 @@ def _check_manifest(request: Request, data: bytes) -> None:
 
 
 def _not_allowed(registry: str) -> UnavailableError:
-    return UnavailableError(f"{registry} is not asked for that: `capabilities` in its hosts.toml do not allow it")
+    return UnavailableError(f"{registry} is not contacted: `capabilities` in its hosts.toml do not allow this request")
 
 
 class _LoginWantedError(Exception):
@@ -412,7 +412,7 @@ async def _read(response: Response, bytes_max: int, server: str, *, decodes: boo
         async with asyncio.timeout(BODY_S_MAX):
             return decode(await read_whole(response, bytes_max), read_encoding(response) if decodes else "", bytes_max)
     except (OSError, ValueError) as error:
-        raise UnavailableError(f"{server} broke off: {reason(error)}") from error
+        raise UnavailableError(f"reading from {server} failed: {reason(error)}") from error
     finally:
         response.close()
 

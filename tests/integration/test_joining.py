@@ -38,7 +38,7 @@ async def test_another_secret_is_named_on_both_sides(lab: Lab) -> None:
     await first.start()
     await second.start()
     await logged(second, f"alone: {first.node.address}:{ROUTER_PORT} has another secret")
-    await logged(first, f"refused as a member: {second.node.address} does not show the secret")
+    await logged(first, f"refused as a member: {second.node.address} does not have this cluster's secret")
     assert "PROBLEM: No other node is known" in await second.command("status")
     assert f"warning: The agent refuses a new member: {second.node.address}" in await first.command("status")
 

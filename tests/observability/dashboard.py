@@ -79,44 +79,44 @@ def pulls() -> Iterator[Stat | TimeSeries]:
     """Where content comes from."""
     given, fetched = grown("skvaller_content_bytes_total", CLIENT), grown("skvaller_upstream_bytes_total")
     yield number(
-        "Not from registries",
-        "Of the bytes given to runtimes, in the range.",
+        "Cache hit ratio",
+        "Share of the bytes served to runtimes that did not come from a registry.",
         "percentunit",
         f"1 - {fetched} / {given}",
     )
-    yield number("Given to runtimes", "In the range that is shown.", "decbytes", given)
-    yield number("Fetched from registries", "In the range that is shown.", "decbytes", fetched)
+    yield number("Served to runtimes", "In the selected time range.", "decbytes", given)
+    yield number("Downloaded from registries", "In the selected time range.", "decbytes", fetched)
     yield number("Agents", "That were scraped.", "none", f"count({select('skvaller_build_info')})")
     yield lines(
-        "From peers, and from registries",
-        "What nodes fetched from each other, and what the cluster fetched from registries.",
+        "Downloads from peers and registries",
+        "Traffic between nodes, compared with registry egress.",
         "Bps",
         (rate("skvaller_peer_bytes_total"), "peers"),
         (rate("skvaller_upstream_bytes_total"), "registries"),
     )
     yield lines(
-        "Given to runtimes, by source",
-        "store: the node had it. peer: another node had it. in flight: it was on its way here, or there, already.",
+        "Served to runtimes, by source",
+        "store: this node had it. peer: another node had it. in flight: a download was already in progress.",
         "Bps",
         (rate("skvaller_content_bytes_total", "source", CLIENT), "{{source}}"),
         stacked=True,
     )
     yield lines(
-        "Fetched, by registry",
-        "What registries see of the cluster.",
+        "Downloads, by registry",
+        "The egress that the cluster causes at each registry.",
         "Bps",
         (rate("skvaller_upstream_bytes_total", "registry"), "{{registry}}"),
         stacked=True,
     )
     yield lines(
-        "Answers, by source",
-        "aside: the runtime was sent to the registry. none: no content was asked for, or the registry said no.",
+        "Responses, by source",
+        "aside: the runtime fell back to the registry. none: a HEAD request, or the registry refused.",
         "reqps",
         (rate("skvaller_requests_total", "source", CLIENT), "{{source}}"),
     )
     yield lines(
         "Pulls, by source",
-        "Images that runtimes got. Registries that limit pulls count those from upstream.",
+        "Image pulls. Only those from upstream count against a registry's rate limit.",
         "ops",
         (rate("skvaller_pulls_total", "source"), "{{source}}"),
         stacked=True,
@@ -128,22 +128,22 @@ def pulls() -> Iterator[Stat | TimeSeries]:
         (rate("skvaller_deleted_tags_served_total", "registry"), "{{registry}}"),
     )
     yield lines(
-        "Why a source did not give an object",
-        "absent of the store and of peers is usual for what is new to the cluster.",
+        "Misses, by reason",
+        "For images that are new to the cluster, absent is normal for the store and for peers.",
         "ops",
         (rate("skvaller_misses_total", "source, reason"), "{{source}} {{reason}}"),
     )
 
     yield lines(
-        "Fetched together",
-        "led: a node fetched an object for others. followed: it came from a node that was fetching it. escaped: the "
-        "wait was too long, and it was fetched once more.",
+        "Shared downloads",
+        "led: a node downloaded an object for others. followed: it came from such a node. escaped: the "
+        "wait was too long, so the node downloaded its own copy.",
         "ops",
         (rate("skvaller_herd_total", "role"), "{{role}}"),
     )
     yield lines(
-        "Fetched from peers, by zone",
-        "Bytes between zones often cost money.",
+        "Downloads from peers, by zone",
+        "Cloud providers often charge for traffic between zones.",
         "Bps",
         (rate("skvaller_peer_bytes_total", "zone"), "{{zone}} zone"),
         stacked=True,
@@ -153,21 +153,21 @@ def pulls() -> Iterator[Stat | TimeSeries]:
 def speed() -> Iterator[TimeSeries]:
     """How long runtimes wait."""
     yield lines(
-        "First byte",
+        "Time to first byte",
         "From a runtime's request until the first byte.",
         "s",
         (quantile(0.5, "skvaller_first_byte_seconds", "source"), "{{source}} median"),
         (quantile(0.99, "skvaller_first_byte_seconds", "source"), "{{source}} 99th percentile"),
     )
     yield lines(
-        "Rate of contents of 1 MB and more",
-        "Median, from the first byte on; zone tells whether the peer is in the node's own.",
+        "Throughput for objects of 1 MB or more",
+        "Median, after the first byte. zone shows whether the peer is in the same zone.",
         "Bps",
         (quantile(0.5, "skvaller_throughput_bytes_per_second", "source, zone"), "{{source}}, zone {{zone}}"),
     )
     yield lines(
         "Slow and broken sources",
-        "hedged: a second peer was asked. stalled: a peer gave too little. resumed: another source went on.",
+        "hedged: a second peer was tried. stalled: a peer was too slow. resumed: another source took over.",
         "ops",
         (rate("skvaller_hedges_total"), "hedged"),
         (rate("skvaller_stalls_total"), "stalled"),
@@ -175,8 +175,8 @@ def speed() -> Iterator[TimeSeries]:
         (rate("skvaller_incomplete_answers_total", "face"), "broke off, {{face}}"),
     )
     yield lines(
-        "Wrong bytes",
-        "suspected: delivered whole and not committed. blamed: the bytes were found to be wrong. Should be nothing.",
+        "Corrupt data",
+        "suspected: served in full but not committed. blamed: did not match its digest. Should be zero.",
         "ops",
         (rate("skvaller_suspected_deliveries_total"), "suspected"),
         (rate("skvaller_blamed_deliveries_total"), "blamed"),
@@ -188,8 +188,8 @@ def cluster() -> Iterator[TimeSeries]:
     """The gossip among agents."""
     members = [(state, f"max({select(f'skvaller_gossip_members_{state}')})") for state in ("normal", "last", "hidden")]
     yield lines(
-        "Members, as the node sees them that sees most",
-        "last: silent or suspected, so asked last. hidden: gone.",
+        "Members",
+        "The highest count of any node. last: silent or suspected, so tried last. hidden: down or left.",
         "none",
         *((query, state) for state, query in members),
     )
@@ -202,21 +202,21 @@ def cluster() -> Iterator[TimeSeries]:
     )
     yield lines(
         "Index lag",
-        "For how long something is known to exist that is not here yet; the node that is worst off.",
+        "How long a known update has been missing, on the slowest node.",
         "s",
         (f"max({select('skvaller_gossip_lag_seconds')})", "lag"),
         (f"max({select('skvaller_gossip_owners_behind')})", "members behind"),
     )
     yield lines(
-        "Gossip traffic of a node",
-        "On average. What is published counts once, however many listen.",
+        "Gossip traffic per node",
+        "Average. A published message counts once.",
         "Bps",
         (f"avg(rate({select('skvaller_gossip_bytes_in_total')}[$__rate_interval]))", "in"),
         (f"avg(rate({select('skvaller_gossip_bytes_out_total')}[$__rate_interval]))", "out"),
     )
     yield lines(
         "Failures seen",
-        "By all nodes together: one failed node is seen by many.",
+        "Summed over all nodes, so one failure is counted many times.",
         "ops",
         (rate("skvaller_gossip_suspicions_total"), "suspicions"),
         (rate("skvaller_gossip_refutations_total"), "refutations"),
@@ -225,7 +225,7 @@ def cluster() -> Iterator[TimeSeries]:
     repairs = ("duplicates", "gaps", "pulls", "syncs", "rebases", "audit_mismatches")
     yield lines(
         "Repair",
-        "duplicates are what redundancy costs. audit mismatches should never be.",
+        "Duplicates are normal. Audit mismatches should be zero.",
         "ops",
         *((rate(f"skvaller_gossip_{name}_total"), name.replace("_", " ")) for name in repairs),
     )
@@ -237,21 +237,21 @@ def nodes() -> Iterator[TimeSeries]:
     memory, cpu = select("process_resident_memory_bytes"), select("process_cpu_seconds_total")
     yield lines(
         "Memory",
-        "Each agent's; and about how much of it is the index.",
+        "Per agent, with the approximate size of the index.",
         "bytes",
         (f"{memory} {ours}", "{{instance}}"),
         (f"max({select('skvaller_gossip_index_bytes')})", "largest index"),
     )
-    yield lines("CPU", "Each agent's, in cores.", "none", (f"rate({cpu}[$__rate_interval]) {ours}", "{{instance}}"))
+    yield lines("CPU", "Per agent, in cores.", "none", (f"rate({cpu}[$__rate_interval]) {ours}", "{{instance}}"))
     yield lines(
-        "Late event loop",
-        "99th percentile; everything that an agent does waits so long.",
+        "Event loop lag",
+        "99th percentile. Every request is delayed by this much.",
         "s",
         (quantile(0.99, "skvaller_event_loop_lag_seconds", "instance"), "{{instance}}"),
     )
     yield lines(
         "In flight",
-        "Blobs that peers are being given, and objects that are fetched for whoever wants them.",
+        "Uploads to peers, and shared downloads.",
         "none",
         (total(select("skvaller_uploads")), "uploads"),
         (total(select("skvaller_upload_slots")), "upload slots"),
@@ -259,13 +259,13 @@ def nodes() -> Iterator[TimeSeries]:
     )
     yield lines(
         "Store events",
-        "What came to and went from the nodes' stores.",
+        "Objects and tags added to and removed from the nodes' stores.",
         "ops",
         (rate("skvaller_store_events_total", "event"), "{{event}}"),
     )
     yield lines(
-        "Turned away",
-        "Requests without the right address, host or MAC, and for want of an upload slot.",
+        "Refused requests",
+        "Requests with a wrong address, host or MAC, or with no free upload slot.",
         "ops",
         (rate("skvaller_refused_requests_total", "face, reason"), "{{face}} {{reason}}"),
         (rate("skvaller_gossip_refused_connections_total"), "gossip connections"),
@@ -275,16 +275,16 @@ def nodes() -> Iterator[TimeSeries]:
 def prefetching() -> Iterator[TimeSeries]:
     """What nodes fetch before a pod needs it."""
     yield lines(
-        "Images fetched before a pod needed them",
-        "By result, how often a pull gave way to a pod, and how many images wait.",
+        "Prefetched images",
+        "Jobs by result, pauses for pods' pulls, and queued jobs.",
         "short",
         (total(f"increase({select('skvaller_prefetches_total')}[$__rate_interval])", "result"), "{{result}}"),
         (total(f"increase({select('skvaller_prefetch_pauses_total')}[$__rate_interval])"), "paused for pods"),
         (total(select("skvaller_prefetch_waiting")), "waiting"),
     )
     yield lines(
-        "Bytes fetched before a pod needed them",
-        "Of images that came whole.",
+        "Prefetched bytes",
+        "Completed images only.",
         "Bps",
         (rate("skvaller_prefetched_bytes_total"), "all nodes"),
     )
@@ -297,7 +297,7 @@ def prefetching() -> Iterator[TimeSeries]:
     )
     yield lines(
         "New containers whose image was on the node",
-        "Before their pod was there, or pulled for it.",
+        "Whether the image was there before the pod, or pulled for it.",
         "short",
         (total(f"increase({select('skvaller_containers_total')}[$__rate_interval])", "image"), "{{image}}"),
         stacked=True,
@@ -335,7 +335,7 @@ def dashboard() -> str:
     board = (
         Dashboard("Skvaller")
         .uid("skvaller")
-        .description("Where images come from, how fast, and how the agents are.")
+        .description("Where images come from, how fast, and the health of the agents.")
         .tags(["skvaller"])
         .refresh("30s")
         .time("now-1h", "now")

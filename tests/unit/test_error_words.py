@@ -57,7 +57,7 @@ async def test_what_a_server_can_do_wrong() -> None:
 
     for scheme, behave, told in (
         ("http", close, "the connection was closed without an answer"),
-        ("http", wait, "no answer came in time"),
+        ("http", wait, "the request timed out"),
         ("https", speak_plainly, "TLS failed to "),
     ):
         async with await asyncio.start_server(behave, HOST, 0) as server:

@@ -273,7 +273,7 @@ async def test_an_application_asks_that_of_another_member() -> None:
         with pytest.raises(UnansweredError, match="node2 did not answer"):
             await one.ask("node2", b"", 0.2)
         assert three.counters.dropped["question"] == 1, "what the application cannot read is counted"
-        with pytest.raises(UnansweredError, match="node9 is no member"):
+        with pytest.raises(UnansweredError, match="node9 is not a member"):
             await one.ask("node9", b"", 0.2)
 
 

@@ -134,8 +134,8 @@ async def test_nonsense_is_counted_and_dropped_and_the_node_lives() -> None:
 async def test_a_node_tells_whom_it_refuses_and_why() -> None:
     ours, theirs = configs(2, SECRET)
     for secret, cluster_name, reason in (
-        (OTHER_SECRET, "test", "127.0.0.1 does not show the secret of this cluster"),
-        (None, "test", "127.0.0.1 does not show the secret of this cluster"),
+        (OTHER_SECRET, "test", "127.0.0.1 does not have this cluster's secret"),
+        (None, "test", "127.0.0.1 does not have this cluster's secret"),
         (SECRET, "elsewhere", "'other' is of the cluster 'elsewhere', not 'test'"),
     ):
         other = Config(

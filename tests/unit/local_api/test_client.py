@@ -28,7 +28,7 @@ def test_what_cannot_be_an_agent_is_wrong_usage(capsys: pytest.CaptureFixture[st
     with pytest.raises(SystemExit) as exit_:
         main(["status", "--agent", url])
     assert exit_.value.code == 2
-    assert "is not like http://127.0.0.1:29990" in capsys.readouterr().err
+    assert "is not a URL such as http://127.0.0.1:29990" in capsys.readouterr().err
 
 
 async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
@@ -38,7 +38,7 @@ async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
 
     async with await asyncio.start_server(speak, HOST, 0) as server:
         url = f"http://{HOST}:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(AgentError, match="no agent"):
+        with pytest.raises(AgentError, match="not an agent"):
             await asyncio.to_thread(ask_agent, url, "node")
 
 
@@ -48,7 +48,7 @@ async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
         ("404 Not Found", b'{"error": "there is none"}', "there is none"),
         ("404 Not Found", b"<html>", "answered 404"),
         ("500 Oops", b'{"error"', "answered 500"),
-        ("200 OK", b"<html>", "no agent"),
+        ("200 OK", b"<html>", "not an agent"),
     ],
 )
 async def test_what_is_no_answer_is_an_error(status: str, body: bytes, said: str) -> None:

@@ -150,7 +150,7 @@ async def test_what_concerns_all_nodes_can_take_a_proof_of_the_secret(
         for proved in ((), wrong):
             assert await command("mirroring", "off", "--everywhere", "--agent", url, *proved) == 1
             assert await command("invalidate", "nginx:latest", "--agent", url, *proved) == 1
-            assert "takes the cluster secret" in capsys.readouterr().err
+            assert "requires the cluster secret" in capsys.readouterr().err
         assert agent.cluster == Cluster()
         assert await command("mirroring", "off", "--agent", url) == 0, "that is for this node alone"
         assert await command("mirroring", "off", "--everywhere", "--agent", url, *right) == 0

@@ -200,7 +200,7 @@ async def test_only_so_many_may_listen(tmp_path: Path, monkeypatch: pytest.Monke
         (["members"], "node-a*"),
         (["find", "nginx:1.27"], f"{DIGEST} is on 1 nodes"),
         (["find", "nosuchimage"], "no node is known to have nosuchimage"),
-        (["transfers"], "nothing moves"),
+        (["transfers"], "no transfers"),
         (["top"], "from peer node-b (not in the store)"),
     ],
 )
@@ -254,7 +254,7 @@ async def test_the_first_digits_of_a_digest_are_enough_if_they_mean_one(tmp_path
         for length in (12, 13):  # an odd digit is half a byte
             found = await agent.ask(f"find?what={str(DIGEST)[: 7 + length]}")
             assert found["digest"] == str(DIGEST)
-        assert "no object is known" in (await agent.ask(f"find?what=sha256:{'0' * 12}", 404))["error"]
+        assert "no known digest" in (await agent.ask(f"find?what=sha256:{'0' * 12}", 404))["error"]
         many = next(str(each)[:11] for each in others if sum(str(one)[:11] == str(each)[:11] for one in others) > 1)
         assert "digests begin with" in (await agent.ask(f"find?what={many}", 400))["error"]
 

@@ -79,7 +79,7 @@ async def test_a_token_that_is_too_old_is_replaced(agent):
     [
         (403, PullFailedError, "the registry refuses it with the credentials of prefetch_auth_file"),
         (404, PullFailedError, "the registry does not have it"),
-        (503, UnavailableError, "no source gives it now"),
+        (503, UnavailableError, "no source is available now"),
     ],
 )
 async def test_why_nothing_came_is_told(agent, status, error, said):

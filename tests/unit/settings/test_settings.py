@@ -65,7 +65,7 @@ def test_lists_and_registries_are_read_alike_from_everywhere(tmp_path: Path) -> 
         ("registries", "docker.io=ftp://x", "http"),
         ("registries", "a/b=https://x", "name of a registry"),
         ("registries", "docker.io=https://user:pw@x", "without credentials"),
-        ("registries", "docker.io=https://x,ca_file=/nowhere", "no file"),
+        ("registries", "docker.io=https://x,ca_file=/nowhere", "not a file"),
     ],
 )
 def test_a_wrong_value_is_refused_with_its_name_the_value_and_what_is_allowed(
