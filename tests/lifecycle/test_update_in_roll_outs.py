@@ -1,8 +1,9 @@
-"""Twenty agents of the first release are updated one after another. Each time all other nodes pull a new image."""
+"""Twenty agents of an earlier release are updated one after another. Each time all other nodes pull a new image."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 
 import pytest
@@ -12,7 +13,8 @@ from tests.integration.agents import ROOT, all_met, start_agents
 from tests.integration.test_pieces import copies, pull_everywhere
 from tests.lifecycle import versions
 
-NODES = 20
+NODES = int(os.environ.get("LIFECYCLE_NODES", "20"))
+"""A smaller cluster makes a quick trial."""
 MBIT = 50
 LAYERS = [12_000_000]
 PIECE_BYTES = 512 * 1024
@@ -20,11 +22,12 @@ START_S_MAX = 120
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.parametrize("release", [versions.RELEASED, versions.PREVIOUS], ids=lambda commit: commit[:7])
 @pytest.mark.parametrize("way", ["chains", "pieces"])
-async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, lab, tmp_path, capsys):
+async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, release, lab, tmp_path, capsys):
     registry, nodes = await lab.add_registry(), await lab.add_nodes(NODES)
     today = ROOT if way == "chains" else versions.eager(tmp_path / "today", PIECE_BYTES)
-    released = versions.source(versions.RELEASED, tmp_path)
+    released = versions.source(release, tmp_path)
     agents = await start_agents(nodes, registry, within_s=START_S_MAX, code=released)
     for node in nodes:
         await limit(node, MBIT)
@@ -36,6 +39,6 @@ async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, lab, tmp_
         await all_met(agents, START_S_MAX)
     sent = [round(copies(registry, image), 2) for image in images]
     with capsys.disabled():
-        sys.stdout.write(f"\nin {way}: copies from the registry in each roll-out: {sent}\n")
+        sys.stdout.write(f"\nfrom {release[:7]}, in {way}: copies from the registry in each roll-out: {sent}\n")
     assert sent == [1] * NODES
     assert any("comes in pieces" in agent.process.log() for agent in agents) == (way == "pieces")

@@ -1,6 +1,6 @@
 """Other versions of the product, to update from and to: each is a wheel, unpacked into a directory for PYTHONPATH.
 
-The protocol has been version 1 from the start. So beside the first release there are two stand-ins:
+The protocol has been version 1 from the start. So beside the releases there are two stand-ins:
 
 - `before`: the last commit whose agents ask each other no questions, so nodes have no leases and follow nobody. It is
   the oldest in that sense that today's can be updated from: what was said before it was another format.
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 BEFORE: Final = "1e8855fc270b8040612030a980540c61fc94aa7a"
 RELEASED: Final = "44c1c038a86b0ee2b470cf2525aa20005d29a7dd"
 """The first release, whose agents go on working beside today's."""
+PREVIOUS: Final = "53c9dd975497dd5a896ef25d2e30aafc5f54e979"
+"""The release after it, the first one with pieces."""
 
 
 def before(work: Path) -> Path:

@@ -1,7 +1,7 @@
 """What goes wrong in a storm. Each fault is a context: it begins, pulls go on, and it is mended.
 
-None touches the way from a node's containerd to the registry, except those of the registry itself, which the control
-group meets too. So whatever works without the mirror has to work with it.
+Only the faults of the registry and of the uplink touch the way from a node's containerd to the registry, and the
+control group meets those too. So whatever works without the mirror has to work with it.
 """
 
 from __future__ import annotations
@@ -10,18 +10,25 @@ import asyncio
 import os
 import resource
 import secrets
-from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+import shutil
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
+from mirror.peers.quarantine import COMMIT_S
 from tests.integration.agents import PEER_PORT, PUBLISH_PORT, ROUTER_PORT, Agent
+from tests.lab import PullError
 from tests.lab.control_group import can_limit, task_limit
-from tests.storm.scene import Scene, small_disk
+from tests.lab.process import run
+from tests.storm.scene import RUNTIME_DISK, Scene, small_disk
 
 Fault = Callable[[Scene, Random], AbstractAsyncContextManager[None]]
 
 FROZEN_S_MAX = 4.0
+UPLINK_LOST_S = (4.0, 10.0)
+MISSING_BYTES = 200_000
+"""How much too small a runtime's full disk is for the image."""
 DESCRIPTORS_MAX = 4096
 LARGE_PACKET_BYTES = 1000
 
@@ -79,17 +86,61 @@ async def large_packets_dropped(scene: Scene, chance: Random) -> AsyncGenerator[
 async def disk_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
     """The disk of an agent's spool and epoch file is full, and the agent may have to start on it."""
     agent = scene.victim(chance)
-    ballast = Path(small_disk(agent), "ballast")
-    with suppress(OSError), ballast.open("wb", buffering=0) as file:
-        while file.write(bytes(65536)):
-            pass
-    try:
+    with _filled(Path(small_disk(agent), "ballast")):
         if chance.random() < 0.5:
             await agent.process.kill()
             await agent.start()
         yield
-    finally:
-        ballast.unlink()
+
+
+@asynccontextmanager
+async def all_disks_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+    """The disk of every agent's spool is full."""
+    with ExitStack() as stack:
+        for agent in scene.agents:
+            stack.enter_context(_filled(Path(small_disk(agent), "logs")))
+        yield
+
+
+@asynccontextmanager
+async def runtime_disk_was_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+    """A pull has just failed near its end because the runtime's disk was full, and now there is space again."""
+    node = chance.choice([agent.node for agent in scene.agents if agent not in scene.holders])
+    size = shutil.disk_usage(node.content_dir).used + sum(scene.image.layers().values()) - MISSING_BYTES
+    await run("mount", "-o", f"remount,size={size}", node.content_dir)
+    with suppress(PullError):
+        await node.pull(scene.image.name)
+    await run("mount", "-o", f"remount,size={RUNTIME_DISK}", node.content_dir)
+    await asyncio.sleep(2 * COMMIT_S)
+    yield
+
+
+@asynccontextmanager
+async def uplink_lost(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+    """Each node loses its route to the registry in the middle of a layer, and all routes are back some seconds later.
+
+    A quota on the bytes from the registry decides the moment. The packets vanish, or the node gets "host unreachable".
+    That is only for images with one layer: a pull that needs a new connection then fails with or without the mirror.
+    """
+    layers, table = scene.image.layers(), f"storm-{secrets.token_hex(4)}"
+    host, _, port = scene.registry.address.rpartition(":")
+    after_bytes = int(max(layers.values()) * chance.uniform(0.2, 0.8))
+    lost = "reject with icmp type host-unreachable" if len(layers) == 1 and chance.random() < 0.75 else "drop"
+    rules = f"""table ip {table} {{
+        quota before {{ over {after_bytes} bytes; }}
+        chain down {{ type filter hook input priority 0; ip saddr {host} tcp sport {port} quota name before drop; }}
+        chain up {{ type filter hook output priority 0; ip daddr {host} tcp dport {port} quota name before {lost}; }}
+    }}"""
+    nodes = [scene.control, *(agent.node for agent in scene.agents)]
+    await asyncio.gather(*(node.run("nft", rules) for node in nodes))
+
+    async def restore(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await asyncio.gather(*(node.run("nft", f"delete table ip {table}") for node in nodes))
+
+    restoring = asyncio.create_task(restore(chance.uniform(*UPLINK_LOST_S)))
+    yield
+    await restoring
 
 
 @asynccontextmanager
@@ -155,19 +206,34 @@ FAULTS: dict[str, Fault] = {
     "port blocked": port_blocked,
     "large packets dropped": large_packets_dropped,
     "disk full": disk_full,
+    "all disks full": all_disks_full,
+    "runtime disk was full": runtime_disk_was_full,
     "few descriptors": few_descriptors,
     "few threads": few_threads,
     "file truncated": file_truncated,
     "registry refuses": registry_refuses,
     "registry down": registry_down,
+    "uplink lost": uplink_lost,
 }
-LASTING = {"file truncated", "registry refuses", "registry down"}
-"""They begin before the pulls and end after them, so that those with and without the mirror meet the same."""
+LASTING = ("all disks full", "runtime disk was full", "file truncated", "registry refuses", "registry down", "uplink lost")
+"""They begin before the pulls, in this order, so that the pulls with and without the mirror meet the same."""
 
 
 def possible() -> list[str]:
     """The faults that can be made on this machine."""
     return [name for name in FAULTS if name != "few threads" or can_limit("pids")]
+
+
+@contextmanager
+def _filled(ballast: Path) -> Iterator[None]:
+    """Fill the disk with this file."""
+    with suppress(OSError), ballast.open("wb", buffering=0) as file:
+        while file.write(bytes(65536)):
+            pass
+    try:
+        yield
+    finally:
+        ballast.unlink(missing_ok=True)
 
 
 @asynccontextmanager

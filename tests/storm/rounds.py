@@ -63,8 +63,8 @@ async def play(scene: Scene, seed: str, faults: list[str]) -> Round:
     await asyncio.gather(*(agent.node.pull(scene.image.name) for agent in scene.holders))
     asking = [agent.node for agent in scene.agents if agent not in scene.holders]
     async with AsyncExitStack() as stack:
-        for name in outcome.faults:
-            if name in LASTING:
+        for name in LASTING:
+            if name in outcome.faults:
                 await stack.enter_async_context(FAULTS[name](scene, chance))
         pulls = {None: scene.control} | {node.name: node for node in asking}
         pulling = asyncio.gather(*(_pull(node, scene.image) for node in pulls.values()))

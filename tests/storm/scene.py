@@ -18,9 +18,12 @@ from tests.lifecycle.versions import eager
 
 SMALL_DISK = "16m"
 """The file system on which an agent keeps its spool and its epoch file; a fault can fill it."""
+RUNTIME_DISK = "256m"
+"""The file system of each containerd's content store; a fault can shrink it."""
 IMAGES = ([40_000, 300_000, 9_000_000], [12_000_000], [1_000_000, 1_000_000, 1_000_000, 2_000_000], [20_000, 5_000_000])
 """Sizes of the layers: small ones are verified before they are passed on, large ones pass by."""
 IN_PIECES = ([12_000_000, 300_000], [9_000_000, 11_000_000], [15_000_000])
+START_S_MAX = 180
 PIECE_BYTES = 1 << 20
 MBIT = 100
 """How fast links are where layers come in pieces: a layer takes a second, in which others can ask for it."""
@@ -67,7 +70,7 @@ async def _cluster(nodes: int, sizes: Sequence[Sequence[int]], code: Path, mbit:
             for node in (*mirrored, control):
                 await limit(node, mbit)
         agents = [_agent(node, mirrored, registry, code) for node in mirrored]
-        await asyncio.gather(*(agent.start() for agent in agents))
+        await asyncio.gather(*(agent.start(START_S_MAX) for agent in agents))
         for agent in agents:
             await agent.configure_containerd()
         await all_met(agents)
@@ -83,6 +86,8 @@ def _agent(node: Node, nodes: Sequence[Node], registry: Registry, code: Path) ->
     small = node.directory / "small"
     small.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", "tmpfs", small], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={RUNTIME_DISK}", "tmpfs", node.content_dir], check=True)
+    (node.content_dir / "ingest").mkdir()
     seeds = ",".join(f"{each.address}:{ROUTER_PORT}" for each in nodes)
     extra = "--spool-dir", small / "spool", "--epoch-file", small / "epoch"
     return Agent(node, seeds, [registry], extra, code)
