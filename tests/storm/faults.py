@@ -215,7 +215,14 @@ FAULTS: dict[str, Fault] = {
     "registry down": registry_down,
     "uplink lost": uplink_lost,
 }
-LASTING = ("all disks full", "runtime disk was full", "file truncated", "registry refuses", "registry down", "uplink lost")
+LASTING = (
+    "all disks full",
+    "runtime disk was full",
+    "file truncated",
+    "registry refuses",
+    "registry down",
+    "uplink lost",
+)
 """They begin before the pulls, in this order, so that the pulls with and without the mirror meet the same."""
 
 
