@@ -203,8 +203,9 @@ class Pull:
     async def _fetch_early(self, request: Request, digest: Digest) -> None:
         """Begin a transfer of a small blob, which stays for a moment though nobody reads it."""
         if not self._holds(digest):
-            content = await self._open_unasked(await self._unasked(request, digest))
-            await content.body.aclose()
+            wanted = await self._unasked(request, digest)
+            if await self._transfers.can_keep(wanted):
+                await (await self._open_unasked(wanted)).body.aclose()
 
     async def _fetch_manifest_early(self, request: Request, digest: Digest) -> None:
         """The same for a manifest, and then for what it lists."""

@@ -16,7 +16,7 @@ from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
 from mirror.content.resuming import resuming
 from mirror.content.rounds import Rounds
-from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
+from mirror.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, hashed_on_its_way, open_verified
 from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import ByteRange, Digest, Kind
 from mirror.transfers.in_memory import InMemory
@@ -59,6 +59,7 @@ class Transfers:
     ) -> None:
         self._pieces = pieces
         self._spool = spool
+        spool.reclaim = self._close_finished
         self._store = store
         self._corrupt = corrupt
         self._transfers: dict[Key, Transfer] = {}
@@ -162,6 +163,13 @@ class Transfers:
         """Whether all of an object would fit into the spool now."""
         return request.size is not None and self._spool.room_for(request.size) == request.size
 
+    async def can_keep(self, request: Request) -> bool:
+        """Whether a blob that is fetched now would still be here when a client asks for it."""
+        if request.size is None or request.size <= IN_MEMORY_BYTES_MAX or self._store.keeps:
+            return True
+        await self._spool.prepare(request.size)
+        return self.has_room(request)
+
     def run_ahead(self, request: Request) -> bool:
         """See `Transfer.run_ahead`; False also when the object is no transfer."""
         transfer = self._transfers.get(_key(request))
@@ -234,7 +242,7 @@ class Transfers:
                 opening.gaps = gaps
             content = await source.open(whole)
             content.only_reader &= instead_of is None
-            verify |= hashed_on_its_way(whole, content.descriptor.size)
+            is_small = hashed_on_its_way(whole, content.descriptor.size)
             key, size = _key(request), content.descriptor.size
             if gaps is not None and content.positions != range(gaps.pieces.size):
                 await unless_used.aclose()
@@ -246,17 +254,19 @@ class Transfers:
                 file = await self._store.ingest(whole, size) if content.positions and size is not None else None
                 if file is None and self._small.keep(key, content) and (small := self._small.open(key, request)):
                     return small
-                file = file or self._spool_file(content, verify=verify)
+                file = file or await self._spool_file(content, verify=verify or is_small)
             if file is not None:
                 self._transfers[key] = self._transfer(key, resuming(source, whole, content), file, gaps)
                 unless_used.pop_all()
         if file is not None:
             return await self.join(request)
-        if not verify:
+        if not (verify or is_small):
             return self._straight_on(replace(whole, gaps=None), source, content, None)
         content.unshared()
-        await content.body.aclose()
-        return None
+        if verify:
+            await content.body.aclose()
+            return None
+        return await _verified_in_memory(content, request)
 
     def _straight_on(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
         """A content that is no transfer. If that is for want of readers, it becomes one when other nodes ask for it."""
@@ -295,13 +305,18 @@ class Transfers:
             del self._openings[key]
             opening.over.set()
 
-    def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
+    async def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
         """Where to put a content that the store does not keep.
 
         What nobody else reads goes straight on (`mirror.transfers.straight`).
         """
         digest, size = content.descriptor.digest, content.descriptor.size
         if content.positions and size is not None and (verify or not content.only_reader):
+            try:
+                await self._spool.prepare(size)
+            except BaseException:
+                await content.body.aclose()
+                raise
             return self._spool.take(digest, size, verify=verify)
         return None
 
@@ -310,11 +325,16 @@ class Transfers:
         size = request.size
         if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
             return None
-        file = await self._store.ingest(request, size) or self._spool.take(request.digest, size, verify=False)
-        if isinstance(file, SpoolFile) and file.room < size:
-            await file.abort()
-            return None
-        return file
+        if file := await self._store.ingest(request, size):
+            return file
+        await self._spool.prepare(size)
+        return self._spool.take(request.digest, size, verify=False, whole=True)
+
+    async def _close_finished(self) -> None:
+        """Free the spool of large blobs that only linger. Their readers have them, so the store is about to."""
+        for transfer in list(self._running):
+            if transfer.size > VERIFY_FIRST_BYTES_MAX and transfer.is_idle:
+                await transfer.aclose()
 
     def _transfer(self, key: Key, content: Content, file: Ingest, gaps: Gaps | None) -> Transfer:
         transfer = Transfer(content, file, lambda transfer: self._changed(key, transfer), gaps, self._rounds)
@@ -388,6 +408,18 @@ class _Opening:
         self.over = asyncio.Event()
         self.failure = ""
         self.gaps: Gaps | None = None
+
+
+async def _verified_in_memory(content: Content, request: Request) -> Content | None:
+    """A small blob for which the spool has no room, from the response that is open already; None if that fails."""
+
+    async def opened(_: Request) -> Content:
+        return content
+
+    try:
+        return await open_verified(opened, replace(request, hashes=False))
+    except UnavailableError:
+        return None
 
 
 def _key(request: Request) -> Key:

@@ -1,19 +1,22 @@
-"""Where an object lies while it is in flight: unlinked files, within a limit for all of them together.
+"""The spool: unlinked files that hold blobs while they are in flight, within one limit for all of them.
 
-A file on disk, not in memory: written pages count as cache, which the kernel takes back under pressure, and what is
-gone within half a minute never reaches the disk at all. (A tmpfs would count as this process's memory.)
+The files are on disk. Written pages count as cache, which the kernel reclaims under pressure, and a file that is gone
+within half a minute never reaches the disk. (A tmpfs would count as this process's memory.)
 
-An object that would take more than half of what is left gets a *window*: a file from which what everybody has passed
-is punched out as it goes on. So a few large objects leave room for others: what has none cannot be shared, and with a
-herd behind it each of its nodes would ask the registry. Only whole blocks of `PUNCH_BYTES` are punched, at multiples of
-it: the page cache holds files in large folios, and punching a part of one that sendfile has just queued sends zeros to
-the client.
+A blob that fits into a third of the free space gets all its room at once, because a runtime pulls three layers at a
+time. A larger blob starts small and grows while the spool has space to spare, so a node that starts late still finds
+its first byte. When it cannot grow, it becomes a *window* (`mirror.transfers.spool_window`) and returns the rest.
+
+Only whole blocks of `PUNCH_BYTES` are punched out, at multiples of it. The page cache holds files in large folios, and
+punching a part of one that sendfile has just queued sends zeros to the client.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import logging
+import os
 import tempfile
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +26,7 @@ from mirror.errors import CorruptError
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
     from io import FileIO
     from pathlib import Path
 
@@ -39,6 +42,8 @@ RESERVED_BYTES: Final = 8 * 1024 * 1024
 half of the CPU that writing takes. Steps of 4 to 16 MiB are alike."""
 WINDOW_BYTES_MIN: Final = 4 * PUNCH_BYTES
 """The least that a window needs, to be written at one end while it is read and punched at the other."""
+MEASURE_S: Final = 0.5
+"""How long a measurement of the disk's free space is used."""
 
 _PUNCH_HOLE: Final = 0x02
 _KEEP_SIZE: Final = 0x01
@@ -52,29 +57,87 @@ class Spool:
     """At most `bytes_max` bytes in `FILES_MAX` files, which have no name in `directory`."""
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
+        self.reclaim: Callable[[], Awaitable[None]] | None = None
+        """Closes the files that nobody needs any more; called when space is short."""
+        self.window_bytes = min(WINDOW_BYTES, max(bytes_max // 8, WINDOW_BYTES_MIN))
         self._directory = directory
-        self._left = bytes_max
-        self._files = 0
+        self._bytes_max = bytes_max
+        self._spare_bytes = max(bytes_max // 16, WINDOW_BYTES_MIN)  # no file grows into these: they are for new blobs
+        self._limit = bytes_max  # less when the disk has less
+        self._used = 0
+        self._files: set[SpoolFile] = set()
+        self._measuring = asyncio.Lock()
+        self._measured_at = float("-inf")
 
-    def take(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """A file for an object of `size` bytes, whole or as a window; None when the spool is full."""
+    async def prepare(self, size: int) -> None:
+        """Before `take` or `room_for`: measure the disk, and reclaim space if a blob of `size` bytes is short of it."""
+        await self._measure()
+        if self.reclaim is not None and self.room_for(size) != size:
+            await self.reclaim()
+
+    def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
+        """A file for a blob of `size` bytes; None when the spool is full.
+
+        A `whole` file has room for all of the blob from the start. It may take half of the free space.
+        """
         room = self.room_for(size)
-        if room is None:
+        if room is None or (whole and room < size > self._free // 2):
             return None
-        self._files += 1
-        self._left -= room
-        return SpoolFile(self, room, digest if verify else None)
+        file = SpoolFile(self, size if whole else room, digest if verify else None, size)
+        self._files.add(file)
+        self._used += file.room
+        return file
 
     def room_for(self, size: int) -> int | None:
-        """How many bytes of an object a file would hold at a time; None when the spool is full."""
-        share = max(self._left // 2, WINDOW_BYTES_MIN)
-        room = size if size <= share else min(WINDOW_BYTES, share)
-        return None if self._files >= FILES_MAX or room > self._left else room
+        """How many bytes of a blob a new file could hold at first; None when the spool is full."""
+        share = max(self._free // 3, WINDOW_BYTES_MIN)
+        room = size if size <= share else min(self.window_bytes, share)
+        return None if len(self._files) >= FILES_MAX or room > self._free else room
+
+    async def lend(self, more: int, size: int) -> bool:
+        """Grant `more` bytes to the file of a blob of `size` bytes, unless that could never be kept whole."""
+        if size > self._bytes_max - self._spare_bytes:
+            return False
+        await self._measure()
+        if self.reclaim is not None and more > self._free - self._spare_bytes:
+            await self.reclaim()
+        if more > self._free - self._spare_bytes:
+            return False
+        self._used += more
+        return True
 
     def give_back(self, room: int) -> None:
-        """A file is gone."""
-        self._files -= 1
-        self._left += room
+        """A file no longer needs so many bytes."""
+        self._used -= room
+
+    def remove(self, file: SpoolFile) -> None:
+        """A file is closed."""
+        self._files.discard(file)
+        self.give_back(file.room)
+
+    @property
+    def _free(self) -> int:
+        return self._limit - self._used
+
+    async def _measure(self) -> None:
+        """Lower the limit to what the disk takes. A write that fails would waste the bytes that are on their way."""
+        clock = asyncio.get_running_loop().time
+        async with self._measuring:
+            if clock() - self._measured_at < MEASURE_S:
+                return
+            held, had_space = sum(file.held for file in self._files), self._limit >= WINDOW_BYTES_MIN
+            self._limit = min(self._bytes_max, held + await in_thread_or_here(self._free_on_disk))
+            self._measured_at = clock()
+            if had_space and self._limit < WINDOW_BYTES_MIN:
+                _log.warning("the spool does not take more: spool_dir %s is full or not writable", self._directory)
+
+    def _free_on_disk(self) -> int:
+        try:
+            with self.make() as file:
+                disk = os.fstatvfs(file.fileno())
+        except OSError:
+            return 0
+        return disk.f_bavail * disk.f_frsize if disk.f_blocks else self._bytes_max  # some report no size at all
 
     def make(self) -> FileIO:
         """A new file; blocks. Raises `OSError`."""
@@ -99,18 +162,19 @@ class Spool:
 class SpoolFile:
     """An object on its way through; a `mirror.stores.Ingest` that nobody keeps. Hashed when `digest` is given.
 
-    `room` is how many bytes it may hold at a time. The blocking work is done in threads.
+    `room` is how many of the blob's `size` bytes it may hold at a time. The blocking work is done in threads.
     """
 
     keeps = False
 
-    def __init__(self, spool: Spool, room: int, digest: Digest | None) -> None:
+    def __init__(self, spool: Spool, room: int, digest: Digest | None, size: int = 0) -> None:
         self.room = room
+        self._size = size
         self._spool = spool
         self._digest = digest
         self._file = IncomingFile(spool.make, digest, self._reserve)
         self._reserved = 0  # of which blocks of RESERVED_BYTES, as bits: pieces come in any order
-        self._punched = 0
+        self._punched = self._skipped = 0
         self._ended = False
 
     @property
@@ -122,6 +186,25 @@ class SpoolFile:
     def written(self) -> int:
         """How many bytes are there; see `mirror.content.incoming_file`."""
         return self._file.written
+
+    @property
+    def held(self) -> int:
+        """How many bytes it has on disk, at least."""
+        return self.written - self._punched - self._skipped
+
+    async def grow(self) -> bool:
+        """Get more room, so that the first byte can stay. False when the spool has none to spare."""
+        more = min(PUNCH_BYTES, self._size - self.room)
+        if more <= 0 or self._punched or not await self._spool.lend(more, self._size):
+            return False
+        self.room += more
+        return True
+
+    def shrink(self, needed: int) -> None:
+        """Return the room that a window does not need; `needed` bytes have to fit now."""
+        room = min(self.room, max(self._spool.window_bytes, needed + RESERVED_BYTES))
+        self._spool.give_back(self.room - room)
+        self.room = room
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
         """Add bytes; False when the disk does not take them."""
@@ -145,6 +228,7 @@ class SpoolFile:
     def skip(self, position: int) -> None:
         """Begin here: whoever reads it has what lies before."""
         self._file.skip(position)
+        self._skipped = position
 
     async def put(self, chunk: bytes, position: int) -> None:
         """Write bytes beyond what is written; see `mirror.stores.Ingest`."""
@@ -188,7 +272,7 @@ class SpoolFile:
             try:
                 await in_thread_or_here(self._file.finish)
             finally:
-                self._spool.give_back(self.room)
+                self._spool.remove(self)
 
     def _reserve(self, file: int, start: int, stop: int) -> None:
         """Ask for blocks, within the room; where there are none, or none can be asked for, writing does as it can."""

@@ -1,4 +1,4 @@
-"""A window on an object in flight: what all readers have passed is punched out of its file, which makes room for more.
+"""A window on a blob in flight: when its file cannot grow, the bytes that all readers have passed are punched out.
 
 What comes next waits for the slowest reader. While it moves that is right, be it slow: a node that gives to several has
 less for each than its own client could take. A reader that stands still while another has to wait is left behind, and
@@ -53,6 +53,8 @@ class Window:
         punch.
         """
         while written + length - self.start > self._file.room:
+            if await self._file.grow():
+                continue
             passed = min([written, *(reader.position for reader in self._readers)]) if self._readers else self.start
             passed -= passed % PUNCH_BYTES
             if passed <= self.start:
@@ -61,6 +63,7 @@ class Window:
             start, self.start = self.start, passed  # nobody joins there from now on
             if not await self._file.punch(start, passed):
                 raise UnavailableError("the spool is full, and its filesystem cannot free parts of a file")
+            self._file.shrink(written + length - self.start)
 
     async def _step(self, written: int) -> None:
         """Wait for a change; who is the slowest now is left behind if it stands still and another waits for it."""

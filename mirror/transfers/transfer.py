@@ -123,6 +123,7 @@ class Transfer:
         self._verified = not file.verifies
         self._begins_at = self._foremost = file.written
         self._readers: set[Reader] = set()
+        self._was_read = False
         self._gathered: deque[bytes] = deque()
         self._gathered_bytes = 0
         self._drawn: SocketPiece | GapsPiece | None = None
@@ -229,6 +230,11 @@ class Transfer:
         return len(self._readers)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether it only lingers: a reader got its last byte, and no other is left."""
+        return self._was_read and not self._readers and self._feeding.done()
+
+    @property
     def paused(self) -> bool:
         """Whether its sources are lost, but not what came: it can go on with another one."""
         return self.failure is not None and self._lost_sources and self._closing is None
@@ -308,6 +314,7 @@ class Transfer:
     def leave(self, reader: Reader) -> None:
         """A reader goes."""
         self._readers.discard(reader)
+        self._was_read |= reader.position == self.size
         self._stirred.ring()
         if not self._readers:
             self._linger()

@@ -657,8 +657,14 @@ class Paper:
 
     room = 4 * PUNCH_BYTES
 
+    async def grow(self) -> bool:
+        return False
+
     async def punch(self, _start: int, _stop: int) -> bool:
         return True
+
+    def shrink(self, _needed: int) -> None:
+        """It has no more than a window needs."""
 
 
 @contextmanager
