@@ -457,7 +457,6 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         quarantine=agent.quarantine,
         relayed=watch.relayed,
         verify_all=settings.verify == "always",
-        expect=herd.expect,
         holds=lambda digest: agent.node.holds(content_key(digest)),
         check=authorization.check,
         in_step=in_step,

@@ -100,7 +100,7 @@ class Pull:
         self._asking: dict[Digest, asyncio.Task[tuple[set[str], bool]]] = {}
         self._verify_all = verify_all
         self._sizes = ExpectedSizes(self._expect)
-        self._expected_by_herd = expect
+        self._on_listed = expect
         self._holds = holds
         self._check = check
         self._early = EarlyFetches()
@@ -198,7 +198,7 @@ class Pull:
                 large = (digest for digest, size in sizes.items() if size > EARLY_BYTES_MAX and not self._holds(digest))
                 self._in_step.expect(request.repository, large)
         else:
-            self._expected_by_herd(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
+            self._on_listed(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
 
     async def _fetch_early(self, request: Request, digest: Digest) -> None:
         """Begin a transfer of a small blob, which stays for a moment though nobody reads it."""

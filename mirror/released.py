@@ -39,10 +39,13 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.gossip_metrics": "mirror.observability.gossip_metrics",
     "mirror.hearsay": "mirror.cluster.tags",
     "mirror.hedge": "mirror.peers.hedging",
-    "mirror.herd.expected": "mirror.herd.early_claims",
+    "mirror.herd.attempt": "mirror.retired.attempt",
+    "mirror.herd.early_claims": "mirror.retired.early_claims",
+    "mirror.herd.expected": "mirror.retired.early_claims",
     "mirror.herd.led": "mirror.herd.leading",
-    "mirror.herd.quest": "mirror.herd.attempt",
+    "mirror.herd.quest": "mirror.retired.attempt",
     "mirror.herd.roster": "mirror.cluster.roster",
+    "mirror.herd.second_leader": "mirror.retired.second_leader",
     "mirror.herd.words": "mirror.herd.messages",
     "mirror.hosts": "mirror.runtimes.containerd",
     "mirror.hosts_toml": "mirror.runtimes.hosts_toml",
@@ -98,6 +101,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.toml_lines": "mirror.settings.toml_lines",
     "mirror.trail": "mirror.content.trace",
     "mirror.transfer": "mirror.transfers.transfer",
+    "mirror.transfers.straight": "mirror.retired.straight",
     "mirror.upload_rate": "mirror.peers.upload_rate",
     "mirror.upload_slots": "mirror.peers.upload_slots",
     "mirror.upstream": "mirror.upstream.source",
@@ -137,7 +141,12 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.floor.Watch": "mirror.content.throughput.ThroughputWatch",
     "mirror.gate.Gate": "mirror.access.admission.Admission",
     "mirror.hearsay.Hearsay": "mirror.cluster.tags.ClusterTags",
-    "mirror.herd.quest.Quest": "mirror.herd.attempt.Attempt",
+    "mirror.herd.quest.Quest": "mirror.retired.attempt.Attempt",
+    **{
+        f"mirror.herd.source.{name}": f"mirror.retired.attempt.{name}"
+        for name in ("PAUSE_GROWTH", "PAUSE_S", "PAUSE_S_MAX", "ZONES_BARREN_S", "log")
+    },
+    "mirror.herd.source.pause_s": "mirror.herd.plan.pause_s",
     "mirror.herd.words.object_name": "mirror.cluster.keys.object_name",
     **{
         f"mirror.http_client.{name}": f"mirror.content.aiohttp_response.{name}"
@@ -176,6 +185,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.upstream.connection.write_request": "mirror.http1.messages.write_request",
     "mirror.upstream.REDIRECTS_MAX": "mirror.upstream.client.REDIRECTS_MAX",
     "mirror.trail.read_member": "mirror.peers.headers.read_member",
+    **{f"mirror.transfer.{name}": f"mirror.transfers.writer.{name}" for name in ("END_S", "GATHERED_BYTES_MAX")},
 }
 
 

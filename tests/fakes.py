@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass, field
+from collections.abc import AsyncGenerator, Collection, Sequence
+from dataclasses import dataclass, field, replace
 
+from gossip import UnansweredError
+from mirror.cluster.members import Holder, Target
+from mirror.cluster.roster import Place, Roster
 from mirror.content.pieces import Piece
-from mirror.content.source import Content, Request
-from mirror.errors import SourceError, UnavailableError
+from mirror.content.source import Content, MemoryBody, Request, read_all
+from mirror.errors import FullError, NotFoundError, NotYetError, SourceError, UnavailableError
+from mirror.herd import Claims, Coordinator, Herd, Pace
+from mirror.herd.messages import Claim, Release, Renewal, read_question
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
+from mirror.peers.ranking import Search
+from mirror.transfers.single_flight import PENDING_S
+from tests.herds import Listed
 
 DATA = random.Random(9).randbytes(12_000_000)
 DIGEST = Digest.of(DATA)
@@ -37,13 +45,17 @@ class FakeRegistry:
     relays: list[str] = field(default_factory=list)
     only_reader: bool = False
     silence_s: float = float("inf")
+    first_byte_s: float = 0.01
+    chunk_bytes: int = CHUNK_BYTES
+    chunk_s: float = 0.0
 
     async def resolve(self, request: Request) -> Descriptor:
-        raise AssertionError("a transfer only opens its source")
+        await asyncio.sleep(self.first_byte_s)
+        return Descriptor(OCTET_STREAM, request.digest, len(self.data))
 
     async def open(self, request: Request) -> Content:
         self.opened.append(request)
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(self.first_byte_s)
         if self.failures:
             raise self.failures.pop(0)
         positions = request.range.resolve(len(self.data)) if request.range else range(len(self.data))
@@ -94,8 +106,8 @@ class FakeConnection:
                 await asyncio.sleep(0.005)
                 if self.is_closed or self.left or clock() - since > source.silence_s:
                     raise UnavailableError("the connection was silent")
-            chunk = source.data[position : min(position + CHUNK_BYTES, self.positions.stop, source.open_until)]
-            await asyncio.sleep(0)
+            chunk = source.data[position : min(position + source.chunk_bytes, self.positions.stop, source.open_until)]
+            await asyncio.sleep(source.chunk_s)
             self.came += len(chunk)
             source.given = max(source.given, position + len(chunk))
             yield chunk
@@ -106,3 +118,156 @@ class FakeConnection:
     async def aclose(self) -> None:
         self.source.closed += not self.is_closed
         self.is_closed = True
+
+
+class FakeCluster:
+    """Nodes named `<zone>-<number>`, with real herds and coordinators. The sets of names say how each behaves.
+
+    The registry and the peers take a second for the blob.
+    """
+
+    DATA = b"x" * 100_000
+    SMALL = b"{}"
+    REQUEST = BLOB.by_digest(Digest.of(DATA))
+
+    def __init__(self, names: Sequence[str], failures: Sequence[SourceError] = ()) -> None:
+        clock = asyncio.get_running_loop().time
+        pace = {"chunk_bytes": len(self.DATA) // 10, "chunk_s": 0.1}
+        self.registry = FakeRegistry(self.DATA, failures=list(failures), first_byte_s=0.1, **pace)
+        self.peer = FakePeer(self.DATA, first_byte_s=0.0, **pace)
+        self.fetched_by: list[str] = []
+        self.holding: set[str] = set()  # in the index
+        self.opening: set[str] = set()  # about to have bytes
+        self.giving: set[str] = set()
+        self.full: set[str] = set()
+        self.barren: set[str] = set()  # they never get bytes
+        self.crashed: set[str] = set()
+        self.closed: set[str] = set()  # known to be unreachable
+        self.cut: set[str] = set()  # they reach no other zone
+        self.stuck: set[str] = set()  # they do not answer as peers
+        self.silent: set[str] = set()  # they do not answer as coordinators
+        self.crossing_s = 0.0  # how long a peer in another zone takes to answer
+        self.asked: list[tuple[str, str | None]] = []
+        self.waited_s = 0.0  # what the last peer that was asked heard
+        self.claims: list[Claim] = []
+        self.said: list[Renewal | Release] = []
+        self.places = [Place(name, name.partition("-")[0]) for name in names]
+        self.pace = Pace(lambda _object, _position: 0.0, clock)
+        self.coordinators = {name: Coordinator(lambda _: True, self.pace, clock) for name in names}
+        self.members = [Holder(Target(each.name, "1"), each.name, each.zone) for each in self.places]
+
+    def herd(
+        self, name: str, *, hands_over: bool = True, out_of_reach: Collection[str] = (), closed: Collection[str] = ()
+    ) -> Herd:
+        me = next(each for each in self.places if each.name == name)
+        roster = Roster(me, [each for each in self.places if each != me])
+        node = _Node(self, name)
+        return Herd(
+            node,
+            _Uplink(self, name),
+            node,
+            Claims(node, lambda: roster, lambda member: float(member in closed)),
+            self.pace,
+            hands_over=lambda _: hands_over,
+            out_of_reach=lambda member: member in out_of_reach,
+        )
+
+    async def pull(self, name: str, request: Request = REQUEST) -> Content:
+        """Open the blob, and serve it to other nodes while it arrives."""
+        self.opening.add(name)
+        try:
+            content = await self.herd(name).open(request)
+        finally:
+            self.opening.discard(name)
+        self.giving.add(name)
+        await read_all(content.body, len(self.DATA))
+        return content
+
+    def open_responses(self) -> int:
+        """How many responses of peers are open."""
+        return len(self.peer.opened) - self.peer.closed
+
+
+@dataclass
+class _Uplink:
+    """The registry, as one node reaches it."""
+
+    cluster: FakeCluster
+    name: str
+
+    async def resolve(self, request: Request) -> Descriptor:
+        return await self.cluster.registry.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        self.cluster.fetched_by.append(self.name)
+        content, small = await self.cluster.registry.open(request), FakeCluster.SMALL
+        if request.digest.matches(small):
+            descriptor = replace(content.descriptor, size=len(small))
+            return Content(descriptor, range(len(small)), MemoryBody(small), "upstream")
+        return content
+
+
+class _Node(Listed):
+    """The index, the peers and the coordinators, as one node reaches them."""
+
+    def __init__(self, cluster: FakeCluster, name: str) -> None:
+        super().__init__(cluster.members)
+        self._cluster = cluster
+        self._name = name
+
+    def holders(self, digest: Digest) -> list[Holder]:
+        return [each for each in self.everything if each.target.name in self._cluster.holding]
+
+    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
+        cluster = self._cluster
+        await asyncio.sleep(0.001)
+        if name in cluster.silent:
+            await asyncio.sleep(timeout_s)
+            raise UnansweredError(name)
+        match read_question(payload):
+            case Claim() as claim:
+                cluster.claims.append(claim)
+            case Renewal() | Release() as word:
+                cluster.said.append(word)
+        return cluster.coordinators[name].answer(self._name, payload)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        raise NotFoundError("not here")
+
+    async def open(self, request: Request) -> Content:
+        raise NotFoundError("not here")
+
+    async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
+        cluster = self._cluster
+        for holder in holders:
+            name = holder.target.name
+            await self._reach(holder, search)
+            for _ in range(round(PENDING_S / 0.1)):
+                if name in cluster.opening:
+                    await asyncio.sleep(0.1)
+            if name in cluster.giving:
+                return replace(await cluster.peer.open(request), holder=name, givers=[name], zone=holder.zone)
+            if name in cluster.full:
+                raise FullError(())
+            if name in cluster.barren | cluster.opening:
+                await asyncio.sleep(PENDING_S if name in cluster.barren else 0)
+                search.barren.add(name)
+                raise NotYetError("its first bytes have not come yet")
+            if name in cluster.stuck:
+                await asyncio.sleep(60)
+            search.absent.add(name)
+        raise NotFoundError("no peer has it")
+
+    async def _reach(self, holder: Holder, search: Search) -> None:
+        cluster, name = self._cluster, holder.target.name
+        await asyncio.sleep(0.001)
+        cluster.asked.append((name, search.zone))
+        cluster.waited_s = search.waited_s
+        is_far = holder.zone != self._name[0]
+        if name in cluster.closed:
+            raise UnavailableError("it is known to be unreachable")
+        if name in cluster.crashed or (is_far and self._name in cluster.cut):
+            search.lost.add(name)
+            raise UnavailableError("no connection")
+        if is_far:
+            await asyncio.sleep(cluster.crossing_s)

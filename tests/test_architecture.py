@@ -38,6 +38,8 @@ PURE = (
     "mirror/cluster/members.py",
     "mirror/cluster/protection.py",
     "mirror/errors.py",
+    "mirror/herd/leases.py",
+    "mirror/herd/plan.py",
     "mirror/oci.py",
     "mirror/peers/headers.py",
     "mirror/peers/health.py",

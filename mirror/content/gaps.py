@@ -110,7 +110,8 @@ class Gaps:
     async def stop(self, *, for_good: bool = False) -> None:
         """Let nobody put anything into the file, until `resume`."""
         self.in_order = True
-        self.closed |= for_good
+        if for_good:
+            self.closed, self.on_wanted = True, lambda: None  # it refers to a response, and that to this
         self.ring()
         tasks = list(self.tasks)
         for task in tasks:

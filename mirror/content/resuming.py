@@ -74,7 +74,8 @@ class ResumingBody:
         while True:
             current, rest = self._current, None
             watch = ThroughputWatch(self._position, current.judge or below_floor, current.body.aclose)
-            watches = current.holder and self._resumes_left  # a slow registry has no alternative
+            # A slow registry has no alternative, and a body that resumes by itself has its own watch.
+            watches = current.holder and self._resumes_left and not current.resumes
             if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
                 self._check_progress()
             try:
@@ -83,6 +84,8 @@ class ResumingBody:
                         async for piece in pieces:
                             if self._replacing is not None:
                                 await self._stop_replacing()
+                            if current.successor is not None and (rest := await self._successor()):
+                                break
                             if watches:
                                 watch.comes(piece)
                             self._note_origins()
@@ -92,8 +95,6 @@ class ResumingBody:
                             self._position += moved(piece)
                             if watches:
                                 watch.taken(piece)
-                            if current.successor is not None and (rest := await self._successor()):
-                                break
             except (CorruptError, NoSourceLeftError):
                 raise
             except UnavailableError as error:
@@ -101,9 +102,10 @@ class ResumingBody:
                     rest = await self._recover(error, watch)
             finally:
                 self._stop_checking()
+                self._current = rest or current  # so that `aclose` finds it, whatever was raised
             if rest is None:
                 return
-            self._current, self._silence = rest, (self._position, 0.0)
+            self._silence = (self._position, 0.0)
             self._content.lineage = rest.lineage
             self._note_origins()
             await current.body.aclose()

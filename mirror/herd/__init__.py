@@ -1,43 +1,42 @@
-"""One copy from upstream, however many nodes want the same image at the same moment.
+"""One copy from the registry, however many nodes want the same image at the same moment.
 
-**Leases.** For an object that nobody holds, one member leads: it goes upstream, and the others follow it while it
-fetches. Who leads is said by the object's *coordinator*: the member that the rendezvous hash of (registry, digest) puts
-first, so that all nodes ask the same one without agreeing on it before. The first that asks it gets the *lease* and
-renews it while its bytes come; all others are told whom to follow. With several zones there is a coordinator in each,
-and the leaders of the zones ask the cluster's: one copy crosses into each zone. A coordinator has soft state only
-(`leases`). When it does not answer, the next in rank is asked, which knows as much: a lease is renewed at all three
-that may be asked. What a manifest lists is claimed all at once when a client gets it, and the answers are there when it
-asks (`early_claims`).
+**Leases.** For a blob that no node holds, one node *leads*: it fetches the blob from the registry, and the others
+*follow* it while the bytes arrive. The blob's *coordinator* decides which node leads. It is the member that the
+rendezvous hash of (registry, digest) ranks first, so all nodes ask the same one without agreeing on it. The first node
+to claim gets the *lease*, and renews it while bytes arrive. A coordinator has only soft state. If it does not answer,
+the next in rank is asked, which knows as much: a leader renews its lease at all three that may be asked.
 
-**Zones.** A zone whose leader has nothing for `leases.STARVED_S` has another leader, who looks beyond as well. Whoever
-has first bytes in hand asks before it takes them: of those that were to lead the first one does, and the others follow
-it. So what is found still crosses once, and a leader that only waits for a slow registry costs nothing. Where a leader
-has gone past what others want (`mirror.transfers.spool_window`), another leads those, and it crosses once more.
+**Zones.** Each zone has a coordinator, and the leaders of the zones ask the cluster's, so one copy crosses into each
+zone. A zone's leader that has nothing for `leases.STARVED_S` is replaced. A leader asks again before it accepts its
+first bytes, so only one of them does. If a leader has dropped the start of a blob (`mirror.transfers.spool_window`),
+another node leads the late ones, and leaves the registry once a peer has finished.
 
-**Following.** A node streams from another's transfer at whatever offset it has. One that gives a blob to enough others
-names them instead (`mirror.peers.upload_slots`). So a herd forms a chain for each blob, in which each node sends it
-once, or a tree in a large zone; and these lie across each other. Who follows tells from whom its bytes come (its
-*lineage*), so that nobody follows itself. One that alone cannot reach the leader is sent to another follower.
-Neighbours in a chain take the same layers at the same time (`in_step`).
+**Following.** A node streams from another's transfer, at any offset. A node that serves enough others names them
+instead (`mirror.peers.upload_slots`). So the nodes form a chain for each blob, or a tree in a large zone. Each response
+lists the nodes that its bytes pass through (its *lineage*), so no node follows itself. A node that alone cannot reach
+the leader is sent to another follower. A follower leaves a peer that holds bytes back while others serve much faster.
 
-**Leaving.** A follower tells its giver now and then how much it gets, and leaves one that holds back what it has while
-others give much more (`pace`).
+**Failover.** When a leader is lost, refused by the registry or stuck, the node that has most bytes leads, from its own
+offset. Credentials never go to another node: a new leader that needs some ends its response, and its runtime comes back
+with its own. If two nodes lead at once, one switches to the other.
 
-**Moving.** When a leader is lost, refused by the registry, or stuck (it renews its lease, and those who follow it get
-nothing while it comes no further), the most advanced of those that claim leads, and goes on at the offset that it has.
-Credentials never go to another node: a new leader that needs some breaks off, and its runtime comes back to the same
-offset with its own. Of two that lead at the same time, one goes on from the other (`second_leader`).
+**Bounds.** No request waits longer than `plan.Timing.hold_s` for a source. Then it goes to the registry without a lease
+(an *escape*). The coordinator lets a growing number do so some seconds earlier. After a 429, or a 5xx with Retry-After,
+the whole cluster leaves the registry alone for that time, two minutes at most. A runtime that cannot wait so long is
+sent to the registry itself.
 
-**Bounds.** No request waits longer than `attempt.HOLD_S` for a source; then it goes upstream on its own (an *escape*).
-The coordinator lets a few do so some seconds before, and more and more. A registry that has had enough (429,
-or 5xx with a time to come back) is left alone by the whole cluster for that time, two minutes at most; whoever cannot
-wait for that is sent to the registry by its own runtime.
-
-`messages` has what members say to each other, `leases` the coordinator's decisions, `claims` the way to ask it,
-`batches` how questions travel together, `early_claims` what is claimed before a client asks, `leading` what a leader's
-lease tells of its bytes, `pace` when a giver is too slow, and `attempt` how one request looks for a source; `source`
-puts them together. `tags` asks in the same way what a tag means, and `watch` shows a herd to people. `messages` and
-`leases` are pure.
+| module | job |
+|---|---|
+| `plan` (pure) | what this node does next: the state table |
+| `leases` (pure) | what a coordinator decides |
+| `messages` (pure) | what nodes and coordinators say |
+| `source` | carries out a plan |
+| `claims`, `batches` | ask the coordinators, several questions at a time |
+| `leading` | renews a lease with the blob's progress |
+| `pace` | when a peer is too slow |
+| `in_step` | neighbours in a chain fetch the same layers at the same time |
+| `tags` | the same leases for resolving a tag |
+| `watch` | shows a rollout to people |
 """
 
 from mirror.herd.claims import Claims, Coordinator

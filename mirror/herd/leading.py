@@ -1,6 +1,6 @@
-"""An object that this node leads: while it comes its leases tell how far it is, and they end when it does.
+"""The leases of a blob that this node leads: they report its progress, and end when its response does.
 
-A small one is handed to the coordinators whole, who give it to others themselves.
+A small object is handed to the coordinators, which serve it to other nodes themselves.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from mirror.herd.messages import End, Small
 from mirror.oci import SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from mirror.content.source import Body, Content
     from mirror.herd.claims import Lease
 
 
 def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: bool = True) -> Content:
-    """The same content, which begins at an offset, and whose leases end when it does.
+    """Tie `leases` to `content`, which starts at `offset`.
 
-    What is private is never handed over: a coordinator gives it to whoever asks.
+    A private object is never handed over, because a coordinator serves it to any member that asks.
     """
     if leases:
         body, size = content.body, content.descriptor.size
@@ -31,6 +31,8 @@ def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: b
         content.only_reader = False  # others were told to follow
         if not isinstance(body, MemoryBody) or len(body.data) != size:
             content.body = _LedBody(body, leases, offset, size)
+            if content.successor is not None:
+                content.successor = partial(content.body.hand_over, content.successor)
         elif hands_over and size <= SMALL_BYTES_MAX:
             _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
         else:
@@ -48,6 +50,14 @@ class _LedBody(ObservedBody):
         self._offset = offset
         for lease in leases:
             lease.progress = self._progress
+
+    async def hand_over(self, successor: Callable[[int], Awaitable[Content | None]], position: int) -> Content | None:
+        """A `Content.successor` that takes the leases along: this node's followers keep following it."""
+        rest = await successor(position)
+        if rest is None:
+            return None
+        leases, self._leases = self._leases, ()
+        return led(rest, leases, position)
 
     async def aclose(self) -> None:
         """Release the source, and the leases."""

@@ -79,7 +79,7 @@ CLOSED_S_MAX: Final = 120.0
 """A registry is asked again after so long, whatever it said."""
 PATIENCE_S: Final = 12.0
 """How long a client may have waited before it is let go upstream on its own: a few are before all are, who have waited
-for `mirror.herd.attempt.HOLD_S`."""
+for `mirror.herd.plan.Timing.hold_s`."""
 STRANDED_S: Final = 8.0
 """The same for one that cannot follow a leader that others can: it did not answer twice, for `SILENCE_S` each."""
 DETOUR_S: Final = 1.5

@@ -22,10 +22,9 @@ from typing import TYPE_CHECKING
 import orjson
 
 from mirror.errors import OverQuotaError, RefusedError, UnavailableError
-from mirror.herd.attempt import HOLD_S, OUT_OF_ORDER_S
 from mirror.herd.leases import PATIENCE_S
 from mirror.herd.messages import Claim, Closed, End, Follow, Given, Lead, Scope, Small, Wait
-from mirror.herd.source import pause_s
+from mirror.herd.plan import TIMING, pause_s
 from mirror.oci import Descriptor, Digest, InvalidDigestError
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ class SharedTags:
         loop = asyncio.get_running_loop()
         name = _name(request, invalidated_at)
         begun_at = loop.time()
-        while (waited_s := loop.time() - begun_at) < HOLD_S:
+        while (waited_s := loop.time() - begun_at) < TIMING.hold_s:
             # It is left out that a client is known: after a refusal those that are would lead one after the other.
             match await self._claims.claim(Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)):
                 case Given(small) if small.age_s <= age_max_s:
@@ -67,16 +66,16 @@ class SharedTags:
                     try:
                         return Meaning(await self._lead(request, name))
                     except UnavailableError as error:
-                        patience_s = PATIENCE_S if isinstance(error, OverQuotaError) else OUT_OF_ORDER_S
+                        patience_s = PATIENCE_S if isinstance(error, OverQuotaError) else TIMING.out_of_order_s
                         if not error.retry_s or loop.time() - begun_at + error.retry_s >= patience_s:
                             raise
                         rest_s = error.retry_s
                 case Follow():
                     rest_s = pause_s(waited_s, self._rng)
                 case Wait(seconds):
-                    rest_s = min(seconds, HOLD_S) * self._rng.uniform(0.9, 1.1)
+                    rest_s = min(seconds, TIMING.hold_s) * self._rng.uniform(0.9, 1.1)
                 case Closed(rest_s, registry):
-                    if waited_s + rest_s >= (PATIENCE_S if registry else OUT_OF_ORDER_S):
+                    if waited_s + rest_s >= (PATIENCE_S if registry else TIMING.out_of_order_s):
                         raise UnavailableError(f"{request.repository.registry} is to be left alone for {rest_s:.0f} s")
                 case _:
                     break

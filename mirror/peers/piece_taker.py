@@ -13,10 +13,9 @@ import asyncio
 import logging
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.pieces import GapsPiece, SocketPiece, moved, read_piece
+from mirror.content.pieces import GapsPiece, SocketPiece, read_piece
 from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable
 from mirror.content.source import Content
 from mirror.content.threads import NoThreadError
@@ -31,7 +30,7 @@ from mirror.swarm.taking import TAKES, Contacts, Taker
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+    from collections.abc import AsyncGenerator, Iterable, Sequence
 
     from mirror.cluster.members import Holder
     from mirror.content.gaps import Gaps
@@ -153,10 +152,22 @@ class PieceTaker:
         )
 
     def _until_wanted(self, content: Content, request: Request, gaps: Gaps) -> Content:
-        """A stream that ends when others want the object as well; the rest of it comes in pieces."""
-        if content.positions and isinstance(content.body, PeerBody) and self._taking_part([content.holder]):
-            go_on = partial(self._take_part, request, gaps, content.holder, content.zone)
-            content.body = _StreamBody(content.body, gaps, content.positions, go_on)
+        """End a stream when other nodes want the blob too. The resume loop then continues with pieces."""
+        stream = content.body
+        if not (content.positions and isinstance(stream, PeerBody) and self._taking_part([content.holder])):
+            return content
+        like_it = replace(content, stream=None, only_reader=False)
+
+        async def in_pieces(position: int) -> Content | None:
+            if not (stream.left and gaps.wanted):
+                return None
+            await stream.aclose()
+            body = self._take_part(request, gaps, like_it.holder, like_it.zone, position)
+            return replace(like_it, positions=range(position, gaps.pieces.size), body=body)
+
+        content.successor, gaps.on_wanted = in_pieces, stream.leave
+        if gaps.wanted:
+            stream.leave()
         return content
 
     def _take_part(self, request: Request, gaps: Gaps, entry: str, zone: str, start: int) -> _Body:
@@ -396,42 +407,6 @@ class PieceTaker:
 
 class _BrokenOffError(UnavailableError):
     """A member broke off in the middle of a piece."""
-
-
-class _StreamBody:
-    """An object from one member, until others want it as well; then `go_on` has the rest, which comes in pieces."""
-
-    def __init__(self, stream: PeerBody, gaps: Gaps, positions: range, go_on: Callable[[int], _Body]) -> None:
-        self._stream = stream
-        self._gaps = gaps
-        self._positions = positions
-        self._go_on = go_on
-
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes as they come."""
-        position, stop = self._positions.start, self._positions.stop
-        self._gaps.on_wanted = self._stream.leave
-        if self._gaps.wanted:
-            self._stream.leave()
-        try:
-            async with aclosing(self._stream.pieces()) as pieces:
-                async for piece in pieces:
-                    yield piece
-                    position += moved(piece)
-        except UnavailableError:
-            if not (self._stream.left and self._gaps.wanted):
-                raise
-        finally:
-            self._gaps.on_wanted = lambda: None
-        if position < stop:
-            await self._stream.aclose()
-            async with aclosing(self._go_on(position).pieces()) as rest:
-                async for piece in rest:
-                    yield piece
-
-    async def aclose(self) -> None:
-        """Release the connection; pieces may go on coming."""
-        await self._stream.aclose()
 
 
 class _Body:

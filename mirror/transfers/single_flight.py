@@ -20,8 +20,8 @@ from mirror.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_
 from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import ByteRange, Digest, Kind
 from mirror.transfers.in_memory import InMemory
+from mirror.transfers.relay import Relay
 from mirror.transfers.spool import SpoolFile
-from mirror.transfers.straight import StraightBody
 from mirror.transfers.transfer import FOLLOWED_S, LINGER_S, Transfer
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Transfers:
         self._transfers: dict[Key, Transfer] = {}
         self._openings: dict[Key, _Opening] = {}
         self._running: set[Transfer] = set()
-        self._straight: dict[Key, StraightBody] = {}
+        self._relays: dict[Key, Relay] = {}
         self._small: InMemory[Key] = InMemory(LINGER_S)
         self._rounds = Rounds(FOLLOWED_S)
 
@@ -93,8 +93,8 @@ class Transfers:
     def pieces(self, registry: str, digest: Digest) -> Pieces | None:
         """Those of an object that is in flight here, for another node that wants them: so this one takes some too."""
         key = registry, Kind.BLOB, digest
-        transfer, straight = self._transfers.get(key), self._straight.get(key)
-        gaps = transfer.gaps if transfer else straight.request.gaps if straight else None
+        transfer, relay = self._transfers.get(key), self._relays.get(key)
+        gaps = transfer.gaps if transfer else relay.request.gaps if relay else None
         if gaps is not None:
             gaps.want()
             return gaps.pieces
@@ -138,18 +138,18 @@ class Transfers:
         key = _key(request)
         while opening := self._openings.get(key):
             await opening.over.wait()
-        straight = self._straight.get(key)
-        if straight and _is_whole(request) and key not in self._transfers and (again := straight.restart()):
-            await self._restart(straight, again)
+        relay = self._relays.get(key)
+        if relay and _is_whole(request) and key not in self._transfers and (again := relay.restart()):
+            await self._restart(relay, again)
         return await self.join(request, verified=False)
 
-    async def _restart(self, straight: StraightBody, request: Request) -> None:
-        """Make a transfer of what goes straight on. If that fails, its reader goes on undisturbed."""
+    async def _restart(self, relay: Relay, request: Request) -> None:
+        """Make a transfer of what is relayed. If that fails, its reader goes on undisturbed."""
         with suppress(SourceError, OSError):
-            content = await self._begin(request, straight.source, verify=False, instead_of=straight)
+            content = await self._begin(request, relay.source, verify=False, instead_of=relay)
             if content is not None:
                 if transfer := self._transfers.get(_key(request)):
-                    straight.move_to(transfer)
+                    relay.move_to(transfer)
                 await content.body.aclose()
 
     def unread(self, request: Request) -> None:
@@ -224,7 +224,7 @@ class Transfers:
                 transfer.go_on(resuming(source, rest, content))
 
     async def _begin(
-        self, request: Request, source: Source, *, verify: bool, instead_of: StraightBody | None = None
+        self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
     ) -> Content | None:
         whole = replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as unless_used:
@@ -249,7 +249,7 @@ class Transfers:
                 file = gaps = None
             if content.only_reader and isinstance(file, SpoolFile):
                 unless_used.pop_all()
-                return self._straight_on(whole, source, content, file)
+                return self._relay(whole, source, content, file)
             if file is None:
                 file = await self._store.ingest(whole, size) if content.positions and size is not None else None
                 if file is None and self._small.keep(key, content) and (small := self._small.open(key, request)):
@@ -261,14 +261,14 @@ class Transfers:
         if file is not None:
             return await self.join(request)
         if not (verify or is_small):
-            return self._straight_on(replace(whole, gaps=None), source, content, None)
+            return self._relay(replace(whole, gaps=None), source, content, None)
         content.unshared()
         if verify:
             await content.body.aclose()
             return None
         return await _verified_in_memory(content, request)
 
-    def _straight_on(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
+    def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
         """A content that is no transfer. If that is for want of readers, it becomes one when other nodes ask for it."""
         key = _key(request)
 
@@ -278,15 +278,14 @@ class Transfers:
             self._transfers[key] = self._transfer(key, resuming(source, request, rest), file, request.gaps)
             return self._transfers[key]
 
-        def over(body: StraightBody) -> None:
-            if self._straight.get(key) is body:
-                del self._straight[key]
+        def over(body: Relay) -> None:
+            if self._relays.get(key) is body:
+                del self._relays[key]
 
         content.unshared()
         if content.only_reader and content.positions:
-            content.body = self._straight[key] = StraightBody(
-                request, source, content, file=file, share=share, over=over
-            )
+            relay = self._relays[key] = Relay(request, source, content, file=file, share=share, over=over)
+            content.body, content.successor = relay, relay.successor
         return content
 
     @asynccontextmanager
@@ -308,7 +307,7 @@ class Transfers:
     async def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
         """Where to put a content that the store does not keep.
 
-        What nobody else reads goes straight on (`mirror.transfers.straight`).
+        What nobody else reads is relayed (`mirror.transfers.relay`).
         """
         digest, size = content.descriptor.digest, content.descriptor.size
         if content.positions and size is not None and (verify or not content.only_reader):

@@ -17,21 +17,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections import deque
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.pieces import FilePiece, GapsPiece, SocketPiece, read_piece
-from mirror.content.socket_to_file import BATCH_BYTES, GATHER_S, NoRoomError, finished, readable, worth_waking
+from mirror.content.pieces import FilePiece
+from mirror.content.socket_to_file import GATHER_S
 from mirror.content.source import Content, MemoryBody
-from mirror.content.threads import NoThreadError, in_thread_or_here
+from mirror.content.threads import in_thread_or_here
 from mirror.content.verification import hashed_on_its_way
 from mirror.errors import LeftBehindError, NoSourceLeftError, PieceEndedError, UnavailableError
 from mirror.transfers.spool import SpoolFile
 from mirror.transfers.spool_window import Window
+from mirror.transfers.writer import Bell, Readers, Writer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -48,8 +47,6 @@ LINGER_S: Final = 5.0
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """How far a transfer runs ahead of its foremost reader; it bounds what is fetched for a client that has left. Also
 how far ahead of it a reader may begin: one that wants more is better served by a request of its own."""
-GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
-"""What waits in memory for the disk. While a thread writes, the next bytes are gathered."""
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
 """How much a reader is given at a time: how far it got is known after each."""
 CLIENT_BYTES: Final = 2 * 1024 * 1024
@@ -67,30 +64,10 @@ FIRST_BYTES_S: Final = 10.0
 VERIFIED_S: Final = 5.0
 """How long a reader waits for a small blob to be found right. What comes more slowly than that would reach it too late,
 and the runtime begin anew at the registry."""
-END_S: Final = 1.0
-"""How long a source whose last byte came may take to end."""
 WINDOW_PIECE_BYTES: Final = 1024 * 1024
 """A step of a reader in a window, whose room is free only when the step was taken."""
 
 log = logging.getLogger("mirror.transfer")
-
-
-class Bell:
-    """Wakes all who wait for something to change."""
-
-    _event: asyncio.Event | None = None
-
-    def ring(self) -> None:
-        """Wake them."""
-        if self._event is not None:
-            self._event.set()
-            self._event = None
-
-    async def wait(self) -> None:
-        """Wait for the next ring."""
-        if self._event is None:
-            self._event = asyncio.Event()
-        await self._event.wait()
 
 
 class Transfer:
@@ -124,15 +101,10 @@ class Transfer:
         self._begins_at = self._foremost = file.written
         self._readers: set[Reader] = set()
         self._was_read = False
-        self._gathered: deque[bytes] = deque()
-        self._gathered_bytes = 0
-        self._drawn: SocketPiece | GapsPiece | None = None
-        self._drawn_up = Bell()
         self.gaps = gaps
-        self._fetched = file.written  # gathered, on its way to the disk, or written
         self._rounds = rounds
         self._waiting: dict[Callable[[], None], int] = {}  # whom to tell when the byte at a position can be read
-        self._stirred = Bell()  # bytes were gathered or written, a reader moved, the source ended
+        self._stirred = Bell()  # the writer or a reader moved
         self._window: Window | None = None
         if isinstance(file, SpoolFile) and file.room < self.size:
             self._window = Window(file, self._readers, self._stirred.wait)
@@ -141,7 +113,7 @@ class Transfer:
         self._changed = changed
         self._lingering: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._feeding = asyncio.create_task(self._feed())
+        self._start_writer()
         self._linger()
 
     async def open(self, request: Request, *, verified: bool) -> Content | None:
@@ -222,7 +194,7 @@ class Transfer:
     @property
     def fetched(self) -> int:
         """How many bytes came so far."""
-        return self._fetched
+        return self._writer.fetched
 
     @property
     def readers(self) -> int:
@@ -253,8 +225,7 @@ class Transfer:
         self.content = content
         self.failure = None
         self._lost_sources = False
-        self._fetched = self.written
-        self._feeding = asyncio.create_task(self._feed())
+        self._start_writer()
         self._changed(self)
 
     @property
@@ -369,14 +340,17 @@ class Transfer:
         self.closed = True
         self._changed(self)
 
-    async def _feed(self) -> None:
-        """Bring the object from its source into the file."""
-        body = self.content.body  # `go_on` may put another one in its place before this one is closed
-        reading = asyncio.create_task(self._read(body))
-        reading.add_done_callback(lambda _: self._stirred.ring())
+    def _start_writer(self) -> None:
+        readers = Readers(self._stirred, self._far_ahead, self._gather_s, self._grow)
+        self._writer = Writer(
+            self.content, self._file, readers, window=self._window, gaps=self.gaps, rounds=self._rounds
+        )
+        self._feeding = asyncio.create_task(self._feed(self._writer))
+
+    async def _feed(self, writer: Writer) -> None:
+        """Run a writer to its end. `go_on` may start the next one before this one is closed."""
         try:
-            await self._write(reading)
-            await asyncio.wait([reading], timeout=END_S)  # so the source learns that all of it was taken
+            await writer.run()
             await self._file.commit()
             self._verified = True
         except Exception as error:
@@ -393,111 +367,10 @@ class Transfer:
             if not self._verified or self.written < self.size:
                 self.failure = self.failure or UnavailableError("the transfer was given up")
             self._changed(self)  # before a reader sees the failure, and its client comes again
-            reading.cancel()
-            await asyncio.wait([reading])
-            await body.aclose()
+            await writer.aclose()
             self._tell_readers()
             if not self._readers:
                 self._linger()
-
-    async def _read(self, body: Body) -> None:
-        """Gather chunks while the disk is written to; what is still in a connection is for `_draw`."""
-        async with aclosing(body.pieces()) as pieces:
-            async for piece in pieces:
-                if self.gaps is not None and not (self.gaps.in_order or isinstance(piece, GapsPiece)):
-                    await self.gaps.stop()
-                if isinstance(piece, SocketPiece | GapsPiece):
-                    self._drawn = piece
-                    self._stirred.ring()
-                    while self._drawn is piece:
-                        await self._drawn_up.wait()
-                    continue
-                async with aclosing(read_piece(piece)) as chunks:
-                    async for chunk in chunks:
-                        while self._gathered_bytes >= GATHERED_BYTES_MAX or self._far_ahead():
-                            await self._stirred.wait()
-                        self._gathered.append(chunk)
-                        self._gathered_bytes += len(chunk)
-                        self._fetched += len(chunk)
-                        self._stirred.ring()
-
-    async def _write(self, reading: asyncio.Task[None]) -> None:
-        while self.written < self.size:
-            if self._gathered:
-                chunks, length = tuple(self._gathered), self._gathered_bytes
-                self._gathered.clear()
-                self._gathered_bytes = 0
-                if self._window is not None:
-                    await self._window.make_room(self.written, length)
-                if not await self._file.write(chunks):
-                    raise UnavailableError("the disk took no more")
-                self._grow()
-            elif self._drawn is not None:
-                await (self._take(self._drawn) if isinstance(self._drawn, GapsPiece) else self._draw(self._drawn))
-                self._drawn = None
-                self._drawn_up.ring()
-            elif reading.done():
-                raise reading.exception() or UnavailableError("the source ended early")
-            else:
-                await self._stirred.wait()
-
-    async def _take(self, piece: GapsPiece) -> None:
-        """Give readers what others put into the file, as far as there is no gap."""
-        start, gaps = self.written, piece.gaps
-        while piece.sent < piece.length:
-            stop = min(gaps.reached, start + piece.length)
-            if stop > self.written:
-                if not await self._file.extend(stop):
-                    raise UnavailableError("what came in pieces cannot be read")
-                piece.sent = self.written - start
-                self._fetched = self.written
-                self.content.givers += {*chain.from_iterable(gaps.givers.values())}.difference(self.content.givers)
-                self.content.relays += gaps.relays.difference(self.content.relays, self.content.givers)
-                self._grow()
-            elif piece.failure:
-                return
-            else:
-                await gaps.changed()
-
-    async def _draw(self, piece: SocketPiece) -> None:
-        """Bring what comes on a connection into the file, without seeing it; ends early as `read_piece` does."""
-        length = enough = wanted = 0
-        while piece.sent < piece.length:
-            while self._far_ahead():
-                await self._stirred.wait()
-            is_fast, left = 0 < length == wanted, piece.length - piece.sent
-            # Less came in a tick than the kernel would have woken for, and the end is not near.
-            is_slow = 0 < length < min(enough, left // 2)
-            wanted = min(BATCH_BYTES, left)
-            if self._window is not None:
-                await self._window.make_room(self.written, wanted)
-            try:
-                if not is_slow or (length := await self._take_in_round(piece, wanted)) < 0:
-                    if not is_fast:
-                        enough = min(wanted, worth_waking(self.written, self.size - self.written))
-                        await readable(piece.socket, enough, piece.silence_s, self._gather_s())
-                    length = await finished(self._file.write_from(piece.socket, wanted))
-            except (NoRoomError, NoThreadError) as error:
-                raise UnavailableError(f"nothing more can be written: {error}") from None
-            except BlockingIOError:
-                length = 0
-                continue
-            except OSError as error:
-                piece.failure = str(error)
-                return
-            if not length:
-                piece.failure = f"it ended {piece.length - piece.sent} bytes early"
-                return
-            piece.sent += length
-            self._fetched += length
-            self._grow()
-
-    async def _take_in_round(self, piece: SocketPiece, wanted: int) -> int:
-        """As `Ingest.write_from`, at the next tick; -1 when there are no rounds."""
-        if self._rounds is not None:
-            with suppress(NoThreadError):
-                return await self._rounds.run(partial(self._file.take_from, piece.socket, wanted), self._gather_s())
-        return -1
 
     def _gather_s(self) -> float:
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
@@ -513,7 +386,7 @@ class Transfer:
         asyncio.get_running_loop().call_soon(self._tell_readers)
 
     def _far_ahead(self) -> bool:
-        return self._fetched - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps
+        return self.fetched - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps
 
 
 class _ReaderBody:

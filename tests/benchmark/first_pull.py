@@ -1,12 +1,12 @@
 """The first pull of a new image in a cluster at rest: how much longer it takes through the mirror.
 
-    python -m tests.benchmark.first_pull [--pulls N] [--away-ms N] [--registry-ms N] [--without claims|fetches]
+    python -m tests.benchmark.first_pull [--pulls N] [--away-ms N] [--registry-ms N] [--without fetches]
         [--containerd]
 
 Four agents, each in a network namespace of its own; one after the other pulls an image of 12 small layers that nobody
 has. Baseline: the same client asks the registry itself for the same image right after that. With `--away-ms` each
 question to a coordinator takes longer, as between zones; with `--registry-ms` each answer of the registry. With
-`--without` four more agents, which claim or fetch nothing before a client asks, pull in turns with the others. With
+`--without` four more agents, which fetch nothing before a client asks, pull in turns with the others. With
 `--containerd` real runtimes pull and unpack, and the baseline is as many nodes without an agent. As many more
 pull through an nginx that only passes requests on, which shows what any proxy costs. Needs root and the lab's tools.
 """
@@ -19,7 +19,6 @@ import statistics
 from pathlib import Path
 
 from mirror.herd.claims import YOUNG_S
-from mirror.herd.early_claims import EXPECTED_MAX
 from mirror.transfers.early import AHEAD
 from tests.benchmark.dead_ends import LAYERS, pull
 from tests.benchmark.figures import figure
@@ -47,10 +46,9 @@ http {{
 
 CHANGED = """
 import asyncio
-from mirror.herd import claims, early_claims
+from mirror.herd import claims
 from mirror.transfers import early
 
-early_claims.EXPECTED_MAX = {claims}
 early.AHEAD = {fetches}
 ask = claims.Claims._ask
 
@@ -62,12 +60,12 @@ claims.Claims._ask = ask_late
 """
 
 
-def changed(directory: Path, away_s: float, claims: int = EXPECTED_MAX, fetches: int = AHEAD) -> Path:
+def changed(directory: Path, away_s: float, fetches: int = AHEAD) -> Path:
     """The packages, with other values from the start of Python on."""
     directory.mkdir()
     for name in ("gossip", "mirror"):
         (directory / name).symlink_to(ROOT / name)
-    (directory / "sitecustomize.py").write_text(CHANGED.format(claims=claims, fetches=fetches, away_s=away_s))
+    (directory / "sitecustomize.py").write_text(CHANGED.format(fetches=fetches, away_s=away_s))
     return directory
 
 
@@ -139,7 +137,7 @@ if __name__ == "__main__":
     parser.add_argument("--pulls", type=int, default=40)
     parser.add_argument("--away-ms", type=float, default=0.0)
     parser.add_argument("--registry-ms", type=float, default=0.0)
-    parser.add_argument("--without", choices=["claims", "fetches"], default="")
+    parser.add_argument("--without", choices=["fetches"], default="")
     parser.add_argument("--containerd", action="store_true")
     options = parser.parse_args()
     if options.containerd:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 from mirror.content.gaps import Gaps
+from mirror.transfers.relay import Relay
 from mirror.transfers.single_flight import Transfers
-from mirror.transfers.straight import StraightBody
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
@@ -121,7 +121,7 @@ async def as_image_alone(scene: Scene, agent: Agent, path: str) -> None:
 
 async def followed(scene: Scene, agent: Agent, path: str) -> None:
     """The only reader of a blob, until another node asks for it: then it goes on from a transfer."""
-    straight_on, pieces, asking = Transfers._straight_on, StraightBody.pieces, []
+    relay, pieces, asking = Transfers._relay, Relay.pieces, []
 
     async def follow(transfers, request):
         if content := await transfers.follow(request):
@@ -130,7 +130,7 @@ async def followed(scene: Scene, agent: Agent, path: str) -> None:
     def asked_at_once(transfers, request, *rest):
         if not asking:
             asking.append(asyncio.create_task(follow(transfers, request)))
-        return straight_on(transfers, request, *rest)
+        return relay(transfers, request, *rest)
 
     async def after_that(body):
         await asyncio.gather(*asking)
@@ -138,7 +138,7 @@ async def followed(scene: Scene, agent: Agent, path: str) -> None:
             async for piece in given:
                 yield piece
 
-    with patch.object(Transfers, "_straight_on", asked_at_once), patch.object(StraightBody, "pieces", after_that):
+    with patch.object(Transfers, "_relay", asked_at_once), patch.object(Relay, "pieces", after_that):
         await as_image_alone(scene, agent, path)
 
 

@@ -23,7 +23,6 @@ import uvloop
 from mirror.cluster.roster import Place, Roster
 from mirror.content.gaps import Gaps
 from mirror.content.socket_to_file import NoRoomError
-from mirror.herd.early_claims import EXPECTED_S
 from mirror.herd.messages import Lead
 from mirror.peers.piece_question import OBJECTS_MAX
 from mirror.peers.upload_slots import CHAIN_MAX
@@ -126,13 +125,13 @@ async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool
 
 async def missed_before() -> None:
     """The only reader asked its holder in vain a moment ago. That does not count when it begins again for others."""
-    straight_on = Transfers._straight_on
+    relay = Transfers._relay
 
     def missed(transfers, request, source, content, file):
         request.missed.add(content.holder)
-        return straight_on(transfers, request, source, content, file)
+        return relay(transfers, request, source, content, file)
 
-    with patch.object(Transfers, "_straight_on", missed):
+    with patch.object(Transfers, "_relay", missed):
         await chained(old=0)
 
 
@@ -215,7 +214,6 @@ async def led_twice(*, chain_max: int) -> None:
         path, begun = here.put(SIZE), asyncio.Event()
         for agent in agents:
             await here.pull(agent, here.registry.put_image(path))
-        await asyncio.sleep(2 * EXPECTED_S)  # until what was claimed with the manifest is given back
         here.registry.pause_s = 3 * REGISTRY_PAUSE_S
         first = asyncio.create_task(ask(agents[1].port, path, begun=begun.set))
         await begun.wait()

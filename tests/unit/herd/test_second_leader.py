@@ -10,8 +10,8 @@ from mirror.content.source import read_all
 from mirror.errors import NotFoundError
 from mirror.herd.leases import AHEAD_BYTES, ATTACHED_S, RENEW_S, Leases
 from mirror.herd.messages import Claim, End, Follow, Noted, Release, Renewal, Scope
-from mirror.herd.second_leader import TRIES_MAX, give_way
 from mirror.oci import ByteRange
+from mirror.retired.second_leader import TRIES_MAX, give_way
 from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeRegistry
 
 IT = Scope.CLUSTER, "it"
@@ -40,7 +40,7 @@ async def test_the_rest_comes_from_the_other_leader():
 
 @pytest.mark.parametrize("wrong", [{"failures": [NotFoundError("gone past it")] * 9}, {"data": DATA[:-1]}])
 async def test_one_that_does_not_give_the_rest_is_tried_a_few_times_and_nothing_is_lost(wrong, monkeypatch):
-    monkeypatch.setattr("mirror.herd.second_leader.PAUSE_S", 0)
+    monkeypatch.setattr("mirror.retired.second_leader.PAUSE_S", 0)
     rival = FakeRegistry(**wrong)
     assert await lead_beside(rival) == (len(DATA), None, ["upstream"])
     assert len(rival.opened) == TRIES_MAX

@@ -17,11 +17,10 @@ from mirror.cluster.roster import Place, Roster
 from mirror.content.source import Content, Request
 from mirror.errors import RefusedError, SourceError
 from mirror.herd import Claims, Coordinator, Pace, SharedTags
-from mirror.herd.attempt import HOLD_S
 from mirror.herd.claims import YOUNG_S
 from mirror.herd.leases import CONTEST_S, PATIENCE_S, RENEWED_S
 from mirror.herd.messages import Claim, read_question
-from mirror.herd.source import PAUSE_S_MAX
+from mirror.herd.plan import TIMING
 from mirror.herd.tags import Meaning
 from mirror.oci import Descriptor, Digest, Kind, Repository, Tag
 from tests.simulated_time import run
@@ -130,7 +129,7 @@ def test_a_registry_is_asked_once_however_long_it_takes(answer_s: float) -> None
         told = await asyncio.gather(*(town.ask(name, with_token(name)) for name in NAMES))
         assert {answer for answer, _ in told} == {MEANT}
         assert len(town.registry.asked) == 1
-        assert max(seconds for _, seconds in told) < answer_s + 1.5 * PAUSE_S_MAX + 0.1
+        assert max(seconds for _, seconds in told) < answer_s + 1.5 * TIMING.pause_s_max + 0.1
 
     play(Registry(answer_s), scene)
 
@@ -144,7 +143,7 @@ def test_another_one_asks_when_the_leader_does_not_renew() -> None:
         told = await asyncio.gather(*(town.ask(name) for name in NAMES[1:]))
         assert {answer for answer, _ in told} == {MEANT}
         assert len(town.registry.asked) == 2
-        assert max(seconds for _, seconds in told) < RENEWED_S + 2 * CONTEST_S + 3 * PAUSE_S_MAX
+        assert max(seconds for _, seconds in told) < RENEWED_S + 2 * CONTEST_S + 3 * TIMING.pause_s_max
         leading.cancel()
 
     play(Registry(answer_s=60.0), scene)
@@ -157,7 +156,7 @@ def test_who_waited_too_long_asks_for_itself_a_few_at_a_time() -> None:
         town.registry.answer_s = 0.1
         told = await asyncio.gather(*(town.ask(name) for name in NAMES[1:]))
         assert {answer for answer, _ in told} == {MEANT}
-        assert all(PATIENCE_S <= seconds <= HOLD_S + 1 for _, seconds in told)
+        assert all(PATIENCE_S <= seconds <= TIMING.hold_s + 1 for _, seconds in told)
         assert sum(seconds < PATIENCE_S + 1 for _, seconds in told) == 1
         leading.cancel()
 

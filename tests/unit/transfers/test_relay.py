@@ -6,9 +6,10 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
+from mirror.content.resuming import resuming
 from mirror.content.source import read_all, read_chunks
-from mirror.errors import LeftBehindError, RefusedError, UnavailableError
-from mirror.transfers import straight
+from mirror.errors import RefusedError, UnavailableError
+from mirror.transfers import relay
 from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakePeer
 from tests.unit.transfers.test_transfer import place
 
@@ -16,7 +17,7 @@ from tests.unit.transfers.test_transfer import place
 @asynccontextmanager
 async def reading(here, holder, size):
     """The only reader has so much meanwhile, and gets all the right bytes afterwards."""
-    content = await here.open(holder)
+    content = resuming(holder, BLOB, await here.open(holder))
     async with aclosing(content.body), aclosing(read_chunks(content.body)) as chunks:
         first = [await anext(chunks) for _ in range(size // CHUNK_BYTES)]
         assert len(here.transfers) == 0
@@ -44,7 +45,7 @@ async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
 
 
 async def test_a_reader_that_began_long_ago_does_not_begin_again(tmp_path, monkeypatch):
-    monkeypatch.setattr(straight, "RESTART_S_MAX", -1)
+    monkeypatch.setattr(relay, "RESTART_S_MAX", -1)
     async with place(tmp_path) as here, reading(here, FakePeer(only_reader=True), CHUNK_BYTES):
         assert await here.transfers.follow(BLOB) is None
 
@@ -74,8 +75,9 @@ async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
 
 async def test_a_reader_that_paused_until_the_transfer_ended_may_ask_the_holder_again(tmp_path):
     async with place(tmp_path) as here:
-        first = await here.open(FakePeer(only_reader=True))
+        holder = FakePeer(only_reader=True)
+        first = resuming(holder, BLOB, await here.open(holder))
         await (await here.transfers.follow(BLOB)).body.aclose()
         here.transfers.end_unread(BLOB.repository.registry, [BLOB.digest])
-        with pytest.raises(LeftBehindError):
-            await read_all(first.body, len(DATA))
+        assert await read_all(first.body, len(DATA)) == DATA
+        assert [request.left_out for request in holder.opened] == [frozenset()] * 3

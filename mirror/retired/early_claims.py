@@ -4,9 +4,6 @@ A claim's answer is there, or on its way, when the client comes, so the lease ad
 for first. A lease for which no client comes within `EXPECTED_S` is given back: others follow whoever has it, and would
 wait for a leader that has not begun. Only small objects are claimed so: a large one may have to wait for its turn, and
 all nodes would run to the first that got the manifest.
-
-With coordinators 10 ms away, the first pull of 12 small layers takes 400 ms instead of 444
-(`python -m tests.benchmark.first_pull --away-ms 10 --without claims`). On one switch it makes no difference.
 """
 
 from __future__ import annotations

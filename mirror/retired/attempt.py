@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from mirror.herd.leases import STARVED_S
 from mirror.herd.messages import End, Scope
+from mirror.herd.plan import TIMING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -28,6 +30,12 @@ OUT_OF_ORDER_S: Final = 6.0
 enough says when it can be asked again, and clients wait for `PATIENCE_S`."""
 LOST_S: Final = 2.0
 """How long a member that broke off is not asked again by the same request, if it can be reached."""
+ZONES_BARREN_S: Final = TIMING.zones_barren_s
+PAUSE_S: Final = TIMING.pause_s
+PAUSE_GROWTH: Final = 0.1
+PAUSE_S_MAX: Final = TIMING.pause_s_max
+
+log = logging.getLogger("mirror.herd.source")
 
 
 @dataclass(slots=True)
