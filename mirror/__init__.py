@@ -20,32 +20,28 @@
     http1, tls        what the HTTP clients share; the one function that builds TLS contexts
     oci, errors       the specification's words; what can go wrong
 
-**The life of a pull.**
+**The life of a pull.** containerd asks for `http://127.0.0.1:29990/v2/library/nginx/blobs/sha256:...?ns=docker.io`.
 
-1. containerd asks `http://127.0.0.1:29990/v2/library/nginx/manifests/1.27?ns=docker.io`. `registry.middleware` refuses
-   everybody who is not on this machine, and `registry.request` reads the path, query and headers into a
-   `content.source.Request`.
-2. `access.admission` applies the operator's rules. A tag is resolved by the registry, with the client's own
-   credentials, or by what the cluster knows of it (`access.tags`). From then on everything is by digest.
-3. `pull` tries this node's *store* first. A file is sent by the kernel, without being read (`server.sendfile`).
-4. If the store does not have it, the gossiped index (`cluster.index`) names the *holders*, and `peers` asks the best of
-   them. What nobody else reads here goes from one connection to the other, also without being read.
-5. If nobody has it, one of all the nodes that want it gets it from the registry, and the others follow that one
-   (`herd`). Here the bytes are a *transfer*: fetched once, and read by every client and node that wants them.
-6. Small objects are verified before their first byte goes out. Large ones are verified by containerd when it commits
-   them; the agent watches that, and avoids a node whose bytes were wrong (`peers.quarantine`). When a source breaks off
-   or is too slow, the next one goes on at the same offset, within the same answer (`content.resuming`).
-7. The store reports what is new, and `cluster.index` tells all other nodes.
+1. Accept. Middleware checks the client, and the request is parsed (`registry.endpoints`).
+2. Admit. Rules apply, a tag becomes a digest, and private images are authorized (`access.admission`).
+3. Store. If this node has the blob, the kernel sends the file (`pull`).
+4. Relay. If most nodes have it, the agent splices it from one of them and keeps no copy (`peers.source`).
+5. Join. Otherwise the request joins the blob's transfer, or starts it (`transfers.single_flight`).
+6. Plan. A state table picks the source: a holder, the leader, or the registry (`herd.plan`).
+7. Fill. A writer fills a file, which the runtime and other nodes read as it grows (`transfers.writer`).
+8. Resume. If the source fails, step 6 runs again at the same offset, in the same response (`content.resuming`).
+9. Verify. The agent hashes small and suspect blobs, and the runtime hashes the rest (`peers.quarantine`).
+10. Advertise. The store reports the new blob, and gossip tells all nodes (`cluster.index`).
 
-When nothing helps, the answer is one that sends the runtime to the registry itself (`errors`).
+If no source works, the response sends the runtime to the registry itself (`errors`).
 
-**Glossary.** *Source*: whatever answers "which object is this?" and "give me its bytes". *Store*: this node's own
-content. *Member*: a node of the cluster. *Peer*: a member that we talk to. *Holder*: a member that has a digest.
-*Giver*: whoever gave bytes of an object. *Upstream*: the registry that an image's name begins with. *Face*: a listening
-port and the app behind it (client, peer, page). *Transfer*: an object in flight on this node. *Piece*: a run of bytes
-in memory, in a file or still in a connection. *Herd*: the nodes that want the same object at the same moment. *Leader*:
-the one of them that fetches it. *Coordinator*: the node that decides who leads. *Digest*, *descriptor*, *reference*,
-*tag*, *repository*, *registry*: as in the OCI specifications.
+**Glossary.** *Source*: anything that answers "which object is this?" and "what are its bytes?". *Store*: this node's
+own content. *Member*: a node of the cluster. *Peer*: a member that this node talks to. *Holder*: a member that has a
+digest. *Giver*: the origin of some of a blob's bytes. *Upstream*: the registry that an image's name starts with.
+*Face*: a listener and the app behind it (client, peer, page). *Transfer*: a blob in flight on this node. *Piece*: a run
+of bytes in memory, in a file or still in a connection. *Herd*: the nodes that want the same blob at the same time.
+*Leader*: the one of them that fetches it. *Coordinator*: the node that decides which one leads. *Digest*, *descriptor*,
+*reference*, *tag*, *repository*, *registry*: as in the OCI specifications.
 """
 
 from importlib import import_module

@@ -23,11 +23,18 @@ def exists(name: str) -> bool:
 
 
 def test_every_module_that_is_named_exists() -> None:
-    named = {re.sub(r"\.Node$", ".node", name) for name in modules_named()} - {"_seek"}
+    named = modules_named()
     assert len(named) > 60
     assert {name for name in named if not exists(name)} == set()
 
 
-def test_each_of_the_nine_pictures_names_its_modules() -> None:
-    text = GUIDE.read_text()
-    assert len(re.findall(r"^## \d", text, re.MULTILINE)) == text.count("```mermaid") == text.count("\nModules:") == 9
+def test_each_section_names_its_modules() -> None:
+    sections = GUIDE.read_text().split("\n## ")[1:]
+    assert sections
+    assert [section.partition("\n")[0] for section in sections if "\nModules:" not in section] == []
+
+
+def test_each_of_the_ten_steps_of_a_pull_names_one_file() -> None:
+    steps = re.findall(r"^\| (\d+)\. .* \| \[`(\S+)`\]\(\.\./mirror/\2\) \|$", GUIDE.read_text(), re.MULTILINE)
+    assert [int(number) for number, _ in steps] == list(range(1, 11))
+    assert all((ROOT / "mirror" / file).is_file() for _, file in steps)
