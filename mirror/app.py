@@ -680,12 +680,15 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         "prefetch": prefetching.answer,
         "same-registries": answer_same_registries(cluster.cluster_tags, sources.upstream),
     }
-    if sources.push:
-        answers["pushed"] = sources.push.answer
+    answers["pushed"] = sources.push.answer if sources.push else _push_is_off
     return [
         Mount(PREFIX, create_local_api(answers | views.answers(), EventStream(views, agent.stopping))),
         Mount(PAGE_PREFIX, create_page()),
     ]
+
+
+async def _push_is_off(_query: object) -> dict[str, list[str]]:
+    return {"registries": [], "images": []}
 
 
 def own_problems(

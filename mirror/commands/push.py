@@ -264,12 +264,10 @@ def _print_token(options: argparse.Namespace) -> int:
 
 
 def _view(options: argparse.Namespace) -> Any:
-    try:
-        return ask_agent(options.agent, "pushed")
-    except AgentError as error:
-        if "no answer to GET pushed" not in str(error):
-            raise
-        raise AgentError("this agent does not accept pushes; set push = true (in the chart: push.enabled)") from error
+    view = ask_agent(options.agent, "pushed")
+    if not view["registries"]:
+        raise AgentError("this agent does not accept pushes; set push = true (in the chart: push.enabled)")
+    return view
 
 
 def _client(options: argparse.Namespace) -> RegistryClient:

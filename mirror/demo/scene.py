@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 REPOSITORY: Final = Repository.parse("registry.example", "demo/python")
 TAG: Final = Tag.parse("{}.{}".format(*sys.version_info[:2]))
+LOADED: Final = Repository.parse("skvaller.internal", "hello")
 LOOPBACK: Final = "127.0.0.1"
 
 LAYERS: Final = 6
@@ -144,10 +145,13 @@ class Agent:
         self.metrics_url = f"http://{LOOPBACK}:{self.metrics_port}"
         self.secret_file = directory / "secret"
         self._layout = directory / f"{name}-layout"
+        self._pushed = directory / f"{name}-pushed"
         self._log = directory / f"{name}.log"
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(self, *, seeds: str, registry_url: str, secret_file: Path | None = None) -> None:
+    async def start(
+        self, *, seeds: str, registry_url: str, secret_file: Path | None = None, push: bool = False
+    ) -> None:
         """Start the process; `ready` waits until it answers."""
         self.secret_file = secret_file or self.secret_file
         settings = {
@@ -164,6 +168,8 @@ class Agent:
             "registries": f"{REPOSITORY.registry}={registry_url}",
             "prefetch-disk-percent-max": 100,
             "grace-s": 1,
+            "push": push,
+            "push-dir": self._pushed,
         } | ({"seeds": seeds} if seeds else {})
         flags = [text for name, value in settings.items() for text in (f"--{name}", str(value))]
         # What the operator set for a real agent is not meant for these.
@@ -220,7 +226,7 @@ class Agent:
 
 @asynccontextmanager
 async def running_agents(
-    names: Sequence[str], directory: Path, registry_url: str, zones: Sequence[str] = ("",)
+    names: Sequence[str], directory: Path, registry_url: str, zones: Sequence[str] = ("",), *, push: bool = False
 ) -> AsyncIterator[list[Agent]]:
     """Agents of these names in one cluster, in these zones by turns, ended on the way out.
 
@@ -238,7 +244,7 @@ async def running_agents(
         seeds = ""
         for agent in agents:
             stack.push_async_callback(agent.stop)
-            await agent.start(seeds=seeds, registry_url=registry_url)
+            await agent.start(seeds=seeds, registry_url=registry_url, push=push)
             seeds = seeds or f"{LOOPBACK}:{agent.router_port}"
         others = len(agents) - 1
         await _until(agents, "skvaller_gossip_members_normal", others, "find the other agents", START_TIMEOUT_S)
@@ -247,10 +253,22 @@ async def running_agents(
 
 async def prefetch(asked: Agent, wanted: Agent) -> None:
     """Have one agent tell another one to fetch the image, with the command for that. Raises `SceneError`."""
+    words = ("prefetch", f"{REPOSITORY}:{TAG}", "--nodes", wanted.name, "--wait", "--timeout", "60s")
+    await _command(asked, words, f"{wanted.name} did not fetch the image")
+
+
+async def load(agent: Agent, layout: Path) -> None:
+    """Build a small image in a directory and load it into the cluster as `LOADED`. Raises `SceneError`."""
+    await asyncio.to_thread(
+        build_image, layout, str(TAG), {"amd64": [[("hello.txt", b"No registry has this file.\n")]]}
+    )
+    await _command(agent, ("load", str(layout), "--name", f"{LOADED}:{TAG}"), f"{agent.name} did not load the image")
+
+
+async def _command(agent: Agent, words: Sequence[str], failure: str) -> None:
     command = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-m", "mirror", "prefetch", f"{REPOSITORY}:{TAG}", "--nodes", wanted.name, "--wait", "--timeout", "60s"),
-        *("--agent", asked.url, "--secret-file", asked.secret_file),
+        *("-m", "mirror", *words, "--agent", agent.url, "--secret-file", str(agent.secret_file)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
@@ -262,7 +280,7 @@ async def prefetch(asked: Agent, wanted: Agent) -> None:
             command.kill()
             await command.wait()
     if command.returncode:
-        raise SceneError(f"{wanted.name} did not fetch the image:\n{said.decode(errors='replace')}")
+        raise SceneError(f"{failure}:\n{said.decode(errors='replace')}")
 
 
 async def known_everywhere(agents: Sequence[Agent], pairs: int) -> None:

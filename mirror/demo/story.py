@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.demo.client import Fetched, PullError, pull
 from mirror.demo.scene import (
+    LOADED,
     REPOSITORY,
     TAG,
     DemoRegistry,
     SceneError,
     build_demo_image,
     known_everywhere,
+    load,
     prefetch,
     running_agents,
 )
@@ -74,11 +76,11 @@ async def _tell(directory: Path, view: View, *, once: bool) -> int:
         raise
     async with DemoRegistry(layout) as registry:
         view.say(f"The registry {registry.url} has it ({size / 1e6:.0f} MB of files). Starting {len(NODES) + 1} agents")
-        async with running_agents([*NODES, AHEAD], directory, registry.url) as agents:
+        async with running_agents([*NODES, AHEAD], directory, registry.url, push=True) as agents:
             if not once:
                 view.page(agents[0])
             pulls = await _pull_everywhere(agents, registry, view)
-            claims = check(pulls)
+            claims = [*check(pulls), await _load_and_pull(agents, directory, view)]
             view.table(pulls)
             view.claims(claims)
             kept = all(claim.held for claim in claims)
@@ -91,7 +93,7 @@ async def _tell(directory: Path, view: View, *, once: bool) -> int:
 
 async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view: View) -> list[Pulled]:
     pulls: list[Pulled] = []
-    pairs = 0
+    pairs = len(agents)  # each agent reports that it accepts pushed images
     for agent in agents:
         if agent.name == NODES[-1]:
             await registry.stop()
@@ -116,6 +118,16 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
         pulls.append(Pulled(agent.name, objects, ended - started, registry.requests - requests, registry.bytes - size))
         view.say(f"  all agents knew of it {(time.perf_counter() - ended) * 1000:.0f} ms later")
     return pulls
+
+
+async def _load_and_pull(agents: Sequence[Agent], directory: Path, view: View) -> Claim:
+    first, last = agents[0], agents[-1]
+    view.say(f"{first.name} loads an image that no registry has: skvaller load --name {LOADED}:{TAG}")
+    await load(first, directory / "loaded")
+    view.say(f"{last.name} pulls it")
+    with view.pulling() as progress:
+        objects = await pull(last.url, LOADED, TAG, progress)
+    return Claim(f"{last.name} pulled the image that {first.name} loaded", all(each.right for each in objects))
 
 
 def check(pulls: Sequence[Pulled]) -> list[Claim]:

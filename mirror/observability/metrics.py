@@ -133,6 +133,7 @@ class Metrics:
         self.pushes = self._counter(
             "pushes", "Pushes and removals of images, and refused requests, by result.", "result"
         )
+        self.push_received_bytes = self._counter("push_received_bytes", "Bytes of blobs that clients pushed.")
         self.pushed_images = self._gauge("pushed_images", "Pushed images in the cluster.")
         self.pushed_images_under_replicated = self._gauge(
             "pushed_images_under_replicated", "Pushed images in the cluster that have too few copies."

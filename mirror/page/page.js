@@ -7,6 +7,7 @@ import { ImageList } from "./images.js";
 import { ClusterMap } from "./map.js";
 import { showExplained, showFound, showHerd, showMember, showPulls, showSettings, showTransfers, showZones } from "./panels.js";
 import { showPrefetching } from "./prefetch.js";
+import { showPushed } from "./pushed.js";
 import { Rates } from "./rates.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
@@ -164,6 +165,12 @@ async function lookAtPrefetching() {
   return PREFETCH_MS;
 }
 
+async function lookAtPushed() {
+  if (state.view !== "images") return 100;
+  showPushed(byId("pushed"), await ask("pushed"));
+  return PREFETCH_MS;
+}
+
 // Finding.
 
 async function find(what) {
@@ -277,4 +284,4 @@ theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("the
 choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
 showLatestPulls(byId("latest-pulls"), []);
 listen();
-for (const look of [lookAtHerd, lookAtSavings, lookAtImages, lookAtPrefetching]) keepLooking(look);
+for (const look of [lookAtHerd, lookAtSavings, lookAtImages, lookAtPrefetching, lookAtPushed]) keepLooking(look);

@@ -38,17 +38,18 @@ from mirror.push.token import ANONYMOUS, PREFIX, read_token
 from mirror.server.request_limits import LARGE_BODY
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from mirror.observability.metrics import Metrics
     from mirror.push.directory import Directory, Upload
     from mirror.push.names import Names
     from mirror.push.source import Registries
     from mirror.push.token import PushTokens
 
 TOKEN_PATH: Final = "/-/token"  # noqa: S105 (a path)
-RESULTS: Final = ("pushed", "removed", "denied", "invalid", "full", "failed")
+_RESULTS: Final = ("pushed", "removed", "denied", "invalid", "full", "failed")
 UPLOADS_MAX: Final = 256
 """Unfinished uploads on one node. Docker has five for each image that it pushes."""
 SILENCE_S_MAX: Final = 60.0
@@ -97,7 +98,7 @@ class _Session:
 
 
 class PushApi:
-    """Answers pushes and removals for `registries`. `count` is called with each result, for metrics."""
+    """Answers pushes and removals for `registries`."""
 
     def __init__(
         self,
@@ -105,13 +106,15 @@ class PushApi:
         directory: Directory,
         registries: Registries,
         tokens: PushTokens,
-        count: Callable[[str], None],
+        metrics: Metrics,
     ) -> None:
         self._names = names
         self._directory = directory
         self._registries = registries
         self._tokens = tokens
-        self._count = count
+        self._metrics = metrics
+        for result in _RESULTS:
+            metrics.pushes.labels(result)
         self._sessions: dict[str, _Session] = {}
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
@@ -133,6 +136,9 @@ class PushApi:
             if session.idle_since is not None and now - session.idle_since >= ABANDONED_S:
                 self._sessions.pop(key, None)
                 await session.upload.abort()
+
+    def _count(self, result: str) -> None:
+        self._metrics.pushes.labels(result).inc()
 
     async def _answer(self, http: Request) -> Response:
         try:
@@ -239,6 +245,7 @@ class PushApi:
                 return Response(status_code=202, headers=self._progress(key))
             await session.upload.commit(digest)
         del self._sessions[key]
+        self._metrics.push_received_bytes.inc(session.upload.size)
         return _created(session.repository, "blobs", digest)
 
     @asynccontextmanager

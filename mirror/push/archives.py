@@ -220,16 +220,18 @@ def _plain_file(stack: ExitStack, stream: IO[bytes]) -> IO[bytes]:
 
 
 def _temporary_copy(stack: ExitStack, stream: IO[bytes]) -> IO[bytes]:
-    copy = stack.enter_context(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115 (the stack closes it)
     try:
-        shutil.copyfileobj(stream, buffered := io.BufferedRandom(copy), COPY_BYTES)
-        buffered.seek(0)
+        with ExitStack() as unfinished:
+            copy = unfinished.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(stream, copy, COPY_BYTES)
+            copy.seek(0)
+            stack.push(unfinished.pop_all())
     except OSError as error:
         if error.errno is None:  # from a decompressor
             raise
         place = tempfile.gettempdir()
         raise ArchiveError(f"cannot copy the archive to {place}: {in_words(error)}; set TMPDIR") from error
-    return buffered
+    return copy
 
 
 def _what_else(head: bytes) -> str:

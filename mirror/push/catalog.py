@@ -8,7 +8,8 @@ highest version that the node knows for the name. So a push beats every push tha
 clocks say. Clocks only decide between the two sides of a partition.
 
 A node gossips *reports* about itself. Each is one key: `H` and the JSON array `[state, member, reason, record]`. All
-are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.cluster.keys`.
+are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.cluster.keys`. A
+manifest has a second key, with `m`, once all that it lists is there.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from mirror.cluster.keys import PUSH_GROUP, content_key
-from mirror.oci import Digest, Repository, parse_reference
+from mirror.oci import Digest, Kind, Repository, parse_reference
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 NAME_CHARACTERS_MAX: Final = 300
 """Registry, repository and tag together. A report has to fit into a gossip key of 1,024 bytes."""
-REASON_CHARACTERS_MAX: Final = 120
+REASON_CHARACTERS_MAX: Final = 110
 IMAGES_MAX: Final = 2000
 """Names in the whole cluster. Every node keeps all records in memory and places them again after each change."""
 TOMBSTONES_MAX: Final = 4000
@@ -134,9 +135,9 @@ class Report:
         return None
 
 
-def blob_key(digest: Digest) -> bytes:
-    """The key that says that its owner has a blob in its push directory."""
-    return b"h" + content_key(digest)
+def object_key(digest: Digest, kind: Kind = Kind.BLOB) -> bytes:
+    """The key that says that its owner has an object in its push directory. Every manifest is also a blob."""
+    return (b"h" if kind is Kind.BLOB else b"m") + content_key(digest)
 
 
 @dataclass(slots=True)

@@ -61,15 +61,17 @@ class NoSpaceError(SourceError):
 class Directory:
     """The directory at `path`, with at most `bytes_max` bytes of blobs and uploads.
 
-    `changed` is called with a digest and whether that blob is now here. Call `load` first.
+    `changed` is called with an object and whether it is now here. Call `load` first.
     """
 
     def __init__(
-        self, path: Path, bytes_max: int, clock: Callable[[], float], changed: Callable[[Digest, bool], None]
+        self, path: Path, bytes_max: int, clock: Callable[[], float], changed: Callable[[Digest, Kind, bool], None]
     ) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
         self.sizes: dict[Digest, int] = {}
+        self.manifests: set[Digest] = set()
+        """The blobs that are served as manifests: all that they list was pushed too."""
         self.records: dict[Name, Record] = {}
         self._path = path
         self._clock = clock
@@ -87,9 +89,10 @@ class Directory:
         for digest, size in sizes.items():
             self.bytes += size
             self._add(digest, size)
-        for record, objects in stored:
+        for record, objects, manifests in stored:
             if all(sizes.get(digest) == size for digest, size in objects.items()):
                 self._remember(record, tuple(objects))
+                self.approve(manifests)
                 continue
             log.warning("this node's copy of %s is incomplete; it is copied again if another node has it", record.name)
             for digest in [each for each, size in objects.items() if self.sizes.get(each, size) != size]:
@@ -107,7 +110,7 @@ class Directory:
         """Open an object. Raises `SourceError`."""
         digest, media_type = request.digest, OCTET_STREAM
         if request.kind is Kind.MANIFEST:
-            media_type = manifest_media_type(await self.read(digest)) or ""
+            media_type = (manifest_media_type(await self.read(digest)) or "") if digest in self.manifests else ""
         if not media_type or digest not in self.sizes:
             raise NotFoundError(f"{digest} was not pushed to this node")
         size = self.sizes[digest]
@@ -163,6 +166,13 @@ class Directory:
             file.replace(self._file(digest))
         self._add(digest, size)
 
+    def approve(self, manifests: Iterable[Digest]) -> None:
+        """Serve these blobs as manifests from now on."""
+        for digest in manifests:
+            if digest in self.sizes:
+                self.manifests.add(digest)
+                self._changed(digest, Kind.MANIFEST, True)
+
     def touch(self, digest: Digest) -> None:
         """Keep a blob that is here for a manifest that is still to come."""
         if digest in self.sizes:
@@ -209,7 +219,7 @@ class Directory:
             known = self.records.get(record.name)
             if known is None or known.order <= record.order:
                 with _disk_errors():
-                    await in_thread(self._write, record, sizes)
+                    await in_thread(self._write, record, sizes, sizes.keys() & self.manifests)
                 self._forget(record.name, REPLACED_S if sizes else 0)
                 self._remember(record, tuple(sizes))
         self.sweep()
@@ -243,13 +253,15 @@ class Directory:
     def _add(self, digest: Digest, size: int) -> None:
         self.sizes[digest] = size
         self.touch(digest)
-        self._changed(digest, True)
+        self._changed(digest, Kind.BLOB, True)
 
     def _delete(self, digest: Digest) -> None:
         self.bytes -= self.sizes.pop(digest)
         self._uploaded.pop(digest, None)
         self._replaced.pop(digest, None)
-        self._changed(digest, False)
+        self.manifests.discard(digest)
+        for kind in Kind:
+            self._changed(digest, kind, False)
         with suppress(OSError):  # renamed first, because the same blob may be pushed again while a thread deletes it
             self._unlink(self._file(digest).replace(self._path / "uploads" / secrets.token_hex(16)))
 
@@ -278,7 +290,7 @@ class Directory:
 
     # These block.
 
-    def _scan(self) -> tuple[dict[Digest, int], list[tuple[Record, dict[Digest, int]]]]:
+    def _scan(self) -> tuple[dict[Digest, int], list[tuple[Record, dict[Digest, int], list[Digest]]]]:
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for name in ("uploads", "records", "blobs", *(f"blobs/{algorithm}" for algorithm in _ALGORITHMS)):
             (self._path / name).mkdir(mode=0o700, exist_ok=True)
@@ -290,18 +302,20 @@ class Directory:
             try:
                 document = orjson.loads(file.read_bytes())
                 objects = {Digest.parse(digest): size for digest, size in document["objects"].items()}
+                manifests = [Digest.parse(digest) for digest in document["manifests"]]
                 record = Record.from_json(document["record"])
             except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
                 log.warning("%s is not the record of a pushed image, and is ignored: %s", file, error)
                 continue
             if file == self._record_file(record.name):
-                stored.append((record, objects))
+                stored.append((record, objects, manifests))
         return {digest: self._file(digest).stat().st_size for digest in digests}, stored
 
-    def _write(self, record: Record, sizes: Mapping[Digest, int]) -> None:
+    def _write(self, record: Record, sizes: Mapping[Digest, int], manifests: Iterable[Digest]) -> None:
         for algorithm in {digest.algorithm for digest in sizes}:
             _sync(self._path / "blobs" / algorithm)
-        document = {"record": record.to_json(), "objects": {str(digest): size for digest, size in sizes.items()}}
+        objects = {str(digest): size for digest, size in sizes.items()}
+        document = {"record": record.to_json(), "objects": objects, "manifests": sorted(map(str, manifests))}
         temporary = self._path / "uploads" / "record"
         temporary.write_bytes(orjson.dumps(document))
         _sync(temporary)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.errors import NotFoundError
@@ -43,7 +42,7 @@ class Names:
         """
         manifest = Manifest.parse(data)
         digest = name.reference if isinstance(name.reference, Digest) else Digest.of(data)
-        self._check(name, manifest)
+        self._check(name)
         with self._directory.pinned() as pin:
             pin(digest)
             upload = self._directory.begin(digest.algorithm)
@@ -53,11 +52,12 @@ class Names:
             finally:
                 await upload.abort()
             try:
-                sizes = await self._replicator.gather(name.repository, digest, pin)
+                # A foreign layer is not pushed, so nothing would prove that the client may have it.
+                sizes = await self._replicator.gather(name.repository, digest, pin, foreign_too=self._protects())
             except (NotFoundError, InvalidManifestError):
                 self._directory.release(digest)
                 raise
-            now = int(time.time())
+            now = int(self._replicator.now())
             expires_at = now + self._expiry_s if self._expiry_s else 0
             record = Record(name, digest, sum(sizes.values()), manifest.subject, now, expires_at)
             holders = await self._replicator.commit(record, sizes)
@@ -67,7 +67,7 @@ class Names:
     async def remove(self, name: Name) -> bool:
         """Remove a tag, or a digest with all its tags. Returns False if it is unknown. Raises `SourceError`."""
         await self._replicator.joined.wait()
-        catalog, now = self._replicator.catalog, time.time()
+        catalog, now = self._replicator.catalog, self._replicator.now()
         images = catalog.images(now, name.repository)
         names = [each.name for each in images if name.reference in {each.name.reference, each.digest}]
         for each in names:
@@ -105,7 +105,7 @@ class Names:
                 "pushed_at": record.pushed_at,
                 "expires_at": record.expires_at or None,
             }
-            for record in placement.catalog.images(time.time())
+            for record in placement.catalog.images(self._replicator.now())
         ]
 
     def _is_used(self, digest: Digest) -> bool:
@@ -113,20 +113,16 @@ class Names:
             return self._directory.is_used(digest)
         return self._replicator.exists(digest)
 
-    def _check(self, name: Name, manifest: Manifest) -> None:
+    def _check(self, name: Name) -> None:
         if len(str(name)) > NAME_CHARACTERS_MAX:
             raise InvalidReferenceError(f"the name of a pushed image may have at most {NAME_CHARACTERS_MAX} characters")
-        catalog, now = self._replicator.catalog, time.time()
+        catalog, now = self._replicator.catalog, self._replicator.now()
         if catalog.find(name, now) is None and len(catalog.images(now)) >= IMAGES_MAX:
             raise NoSpaceError(f"the cluster has {IMAGES_MAX} pushed images, which is the limit; remove some")
-        for part in manifest.parts:
-            # Such a layer is not pushed, so nothing proves that the client may have it.
-            if part.foreign and self._protects() and not self._replicator.exists(part.digest):
-                raise NotFoundError(f"the foreign layer {part.digest} has to be pushed, as a registry is protected")
 
     async def _absorb(self, name: Name, index: Manifest) -> None:
         """Clients push the manifests of an index by digest first. From now on these stay and go with the index."""
-        now = time.time()
+        now = self._replicator.now()
         for part in index.parts:
             child = Name(name.repository, part.digest)
             record = self._replicator.catalog.find(child, now) if part.kind is Kind.MANIFEST else None

@@ -95,8 +95,15 @@ class Placement:
             if member != me and member in self._up and me in self.chosen(offer):
                 duties.offers.append(offer)
         duties.missing = [record for record in current if record not in held and me in self.chosen(record)]
-        duties.dropped = [record for record in held if record not in current or self._is_spare(me, record)]
+        duties.dropped = [
+            each for each in held if (self._is_spare(me, each) if each in current else self._is_over(each))
+        ]
         return duties
+
+    def _is_over(self, record: Record) -> bool:
+        """A replaced record stays until its successor has two holders, in case the first one loses its disk."""
+        winner = self.catalog.winners.get(record.name, record)
+        return winner == record or len(self.catalog.copies(winner).holders) >= min(CONFIRMED_COPIES, self.copies_wanted)
 
     def _is_spare(self, me: str, record: Record) -> bool:
         chosen = self.chosen(record)

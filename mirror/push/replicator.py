@@ -15,7 +15,7 @@ from mirror.content.source import Request, read_chunks
 from mirror.content.threads import in_thread_or_here
 from mirror.errors import CorruptError, NotFoundError, SourceError, UnavailableError
 from mirror.oci import Kind, Tag
-from mirror.push.catalog import Catalog, Record, Report, State, blob_key
+from mirror.push.catalog import Catalog, Record, Report, State, object_key
 from mirror.push.directory import NoSpaceError
 from mirror.push.manifests import InvalidManifestError, Manifest
 from mirror.push.placement import Placement
@@ -66,15 +66,28 @@ class UnconfirmedError(UnavailableError):
 
 
 class Replicator:
-    """This node's part. `holders` is the source of blobs that other nodes have in their push directories."""
+    """This node's part. `holders` is the source of blobs that other nodes have in their push directories.
 
-    def __init__(self, node: Node, tags: ClusterTags, directory: Directory, holders: Source, timing: Timing) -> None:
+    `now` returns Unix time.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        tags: ClusterTags,
+        directory: Directory,
+        holders: Source,
+        *,
+        timing: Timing | None = None,
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        self.now = now
         self._node = node
         self._tags = tags
         self._directory = directory
         self._holders = holders
-        self._timing = timing
-        self._accepting = True
+        self._timing = timing or Timing()
+        self._leaving = False
         self._published: set[bytes] = set()
         self._parsed: dict[bytes, Report | None] = {}
         self._catalog = Catalog(())
@@ -83,6 +96,7 @@ class Replicator:
         self._ready: set[Record] = set()
         self._declined: dict[Record, tuple[str, float]] = {}  # the reason, and until when
         self._copying: dict[Record, asyncio.Task[None]] = {}
+        self._saving: set[Record] = set()
         self._fetching: dict[Digest, asyncio.Event] = {}
         self._repairs = asyncio.Semaphore(REPAIRS_AT_ONCE)
         self.joined = asyncio.Event()
@@ -103,14 +117,15 @@ class Replicator:
         """The rules, applied to what is known now."""
         return Placement(self.catalog, self._zones())
 
-    def exists(self, digest: Digest) -> bool:
-        """Whether this node or another one that is up has a pushed blob."""
-        return digest in self._directory.sizes or bool(self._node.holders(blob_key(digest), 1))
+    def exists(self, digest: Digest, kind: Kind = Kind.BLOB) -> bool:
+        """Whether this node or another one that is up has a pushed object."""
+        here = self._directory.sizes if kind is Kind.BLOB else self._directory.manifests
+        return digest in here or bool(self._node.holders(object_key(digest, kind), 1))
 
     def publish(self) -> None:
         """Make this node's gossiped reports equal to its state."""
         me = self._node.me.name
-        reports = [Report(State.ACCEPTS, me)] * self._accepting
+        reports = [Report(State.ACCEPTS, me)] if self._directory.bytes_max and not self._leaving else []
         reports += [Report(State.HOLDS, me, record) for record in self._directory.records.values()]
         reports += [Report(State.OFFERS, me, offer) for offer in self._offers]
         reports += [Report(State.READY, me, offer) for offer in self._ready]
@@ -127,12 +142,12 @@ class Replicator:
         """The highest version of a tag that any node remembers. Nodes that only pulled the image remember it too."""
         if not isinstance(name.reference, Tag):
             return 0
-        answer = self._tags.known(name.repository, name.reference, time.time()).answer
+        answer = self._tags.known(name.repository, name.reference, self.now()).answer
         return answer.at_ms if answer is not None and answer.origin is Origin.PUSH else 0
 
     def _tag_facts(self) -> Iterator[bytes]:
         """This node's records for `mirror.cluster.meaning`, through which the rest of the agent knows pushed tags."""
-        now = time.time()
+        now = self.now()
         for name, record in self._directory.records.items():
             if isinstance(name.reference, Tag):
                 has_expired = record.digest is not None and not record.is_live(now)
@@ -141,19 +156,23 @@ class Replicator:
 
     # A push to this node.
 
-    async def gather(self, repository: Repository, root: Digest, pin: Callable[[Digest], None]) -> dict[Digest, int]:
+    async def gather(
+        self, repository: Repository, root: Digest, pin: Callable[[Digest], None], *, foreign_too: bool = False
+    ) -> dict[Digest, int]:
         """Fetch the objects of an image that this node lacks, and return the sizes of all of them.
 
+        Foreign layers may be missing, unless `foreign_too`.
         Raises `NotFoundError` if no node has one of them, another `SourceError`, or `InvalidManifestError`.
         """
         sizes: dict[Digest, int] = {}
         manifests = [root]
         pin(root)
-        await self._fetch(Request(repository, Kind.MANIFEST, root))
+        await self._fetch(Request(repository, Kind.BLOB, root))
         for digest in manifests:
             data = await self._directory.read(digest)
             sizes[digest] = len(data)
-            parts = [each for each in Manifest.parse(data).parts if not each.foreign or self.exists(each.digest)]
+            listed = Manifest.parse(data).parts
+            parts = [each for each in listed if foreign_too or not each.foreign or self.exists(each.digest)]
             if len(sizes) + len(parts) > OBJECTS_MAX:
                 raise InvalidManifestError(f"the image has more than {OBJECTS_MAX} manifests and blobs")
             for part in parts:
@@ -162,12 +181,13 @@ class Replicator:
                     raise NotFoundError(f"the image lists {part.digest}, which no node has; push it again")
             self._directory.require(sum(each.size for each in set(parts) if each.digest not in self._directory.sizes))
             for part in parts:
-                await self._fetch(Request(repository, part.kind, part.digest))
+                await self._fetch(Request(repository, Kind.BLOB, part.digest))
                 sizes[part.digest] = self._directory.sizes.get(part.digest, -1)
                 if sizes[part.digest] != part.size:
                     raise InvalidManifestError(f"{part.digest} has {sizes[part.digest]} bytes, not {part.size}")
                 if part.kind is Kind.MANIFEST and part.digest not in manifests:
                     manifests.append(part.digest)
+        self._directory.approve(manifests)
         return sizes
 
     async def commit(self, offer: Record, objects: Collection[Digest] = ()) -> list[str]:
@@ -176,7 +196,7 @@ class Replicator:
         Raises `UnconfirmedError` and `NoSpaceError`.
         """
         await self.joined.wait()
-        if not self._accepting:
+        if self._leaving:
             raise UnconfirmedError("this node is shutting down; push to another one")
         with self._offering(offer):
             await self._confirmation(offer, "nothing was changed")
@@ -184,14 +204,14 @@ class Replicator:
             record = await self.record(offer, objects)
             holders = await self._confirmation(record, "the name has changed, but only this node is known to have it")
         if record.digest is None:  # the client expects that the image's blobs are gone too
-            deadline = time.monotonic() + self._timing.removal_s
-            while time.monotonic() < deadline and self.placement().is_stale_anywhere(record.name):  # noqa: ASYNC110
+            deadline = _monotonic() + self._timing.removal_s
+            while _monotonic() < deadline and self.placement().is_stale_anywhere(record.name):  # noqa: ASYNC110
                 await asyncio.sleep(self._timing.poll_s / 2)
         return holders
 
     async def record(self, offer: Record, objects: Collection[Digest] = ()) -> Record:
         """Give a name a new meaning without waiting for other nodes. Raises `NoSpaceError`."""
-        record = self.catalog.stamp(offer, time.time(), self.last_push_ms(offer.name))
+        record = self.catalog.stamp(offer, self.now(), self.last_push_ms(offer.name))
         await self._directory.save(record, objects)
         self.publish()
         return record
@@ -208,7 +228,7 @@ class Replicator:
 
     async def _confirmation(self, record: Record, outcome: str) -> list[str]:
         limit_s = self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s
-        deadline = time.monotonic() + limit_s
+        deadline = _monotonic() + limit_s
         while True:
             placement = self.placement()
             winner = placement.catalog.winners.get(record.name, record)
@@ -218,7 +238,7 @@ class Replicator:
             if declined and placement.is_settled(record):
                 reasons = "; ".join(f"{name}: {reason}" for name, reason in list(declined.items())[:3])
                 raise NoSpaceError(f"no other node can take a copy ({reasons}); {outcome}")
-            if time.monotonic() > deadline:
+            if _monotonic() > deadline:
                 raise UnconfirmedError(f"no other node took a copy within {limit_s:.0f} s; {outcome}")
             await asyncio.sleep(self._timing.poll_s / 2)
 
@@ -228,10 +248,10 @@ class Replicator:
         """Do this node's duties whenever something changes, until cancelled."""
         await self._join(self._timing.joining_s if has_seeds else 0)
         seen: tuple[object, ...] = ()
-        zones, zones_at, swept_at = self._zones(), time.monotonic(), time.monotonic()
+        zones, zones_at, swept_at = self._zones(), _monotonic(), _monotonic()
         async with asyncio.TaskGroup() as tasks:
             while True:
-                now = time.monotonic()
+                now = _monotonic()
                 if now - swept_at >= self._timing.sweep_s:
                     swept_at = now
                     self._directory.sweep()
@@ -246,22 +266,22 @@ class Replicator:
 
     async def hand_over(self, within_s: float) -> None:
         """Stop taking copies, and wait until other nodes have taken over those of this node."""
-        self._accepting = False
+        self._leaving = True
         self.publish()
-        deadline = time.monotonic() + within_s
+        deadline = _monotonic() + within_s
         while True:
             placement = self.placement()
             waiting = [each for each in self._directory.records.values() if not placement.is_settled(each)]
             if not waiting:
                 return
-            if time.monotonic() > deadline:
+            if _monotonic() > deadline:
                 log.warning("%d pushed images were not handed over within grace_s", len(waiting))
                 return
             await asyncio.sleep(self._timing.poll_s)
 
     async def _join(self, within_s: float) -> None:
-        deadline = time.monotonic() + within_s
-        while time.monotonic() < deadline:
+        deadline = _monotonic() + within_s
+        while _monotonic() < deadline:
             if self.catalog.accepting - {self._node.me.name} and not self._node.gauges().owners_behind:
                 break
             await asyncio.sleep(self._timing.poll_s)
@@ -269,12 +289,12 @@ class Replicator:
 
     async def _do_duties(self, tasks: asyncio.TaskGroup) -> None:
         self.publish()
-        placement, held, now = self.placement(), list(self._directory.records.values()), time.time()
+        placement, held, now = self.placement(), list(self._directory.records.values()), self.now()
         duties = await in_thread_or_here(placement.duties, self._node.me.name, held, now)
         self._ready &= placement.catalog.offers.keys()
         wanted = {record.digest for record in (*duties.offers, *duties.missing)}  # an offer's copy serves its record
         self._copying = {record: task for record, task in self._copying.items() if not task.done()}
-        for record in [each for each in self._copying if each.digest not in wanted]:
+        for record in [each for each in self._copying.keys() - self._saving if each.digest not in wanted]:
             self._copying.pop(record).cancel()
         for record in [*duties.offers, *duties.missing]:
             if not any(record in each for each in (self._copying, self._ready, self._declined)):
@@ -282,19 +302,25 @@ class Replicator:
         try:
             for record in duties.dropped:
                 await self._directory.drop(record, replaced=placement.catalog.find(record.name, now) is not None)
-            for record in held:
-                if not record.is_live(now) and self._directory.has_objects(record.name):
-                    await self._directory.save(record, ())  # it has expired, and stays as a tombstone
+            await self._expire(now)
         except NoSpaceError as error:
             log.warning("a pushed image cannot be deleted: %s", error)
         self.publish()
+
+    async def _expire(self, now: float) -> None:
+        for record in list(self._directory.records.values()):
+            has_objects = self._directory.has_objects(record.name)
+            if has_objects and not record.is_live(now):
+                await self._directory.save(record, ())  # it stays as a tombstone
+            elif record.is_live(now) and not has_objects:
+                await self._directory.drop(record, replaced=False)  # the clock was set back, so it is copied again
 
     async def _copy(self, record: Record) -> None:
         is_offer = not record.version
         objects: Collection[Digest] = ()
         try:
             with self._directory.pinned() as pin:
-                if record.digest is not None and record.is_live(time.time()):
+                if record.digest is not None and record.is_live(self.now()):
                     # The blobs of an offer are here when its record comes, so that does not wait behind repairs.
                     is_awaited = is_offer or any(offer.digest == record.digest for offer in self._ready)
                     async with asyncio.Semaphore() if is_awaited else self._repairs:
@@ -304,10 +330,12 @@ class Replicator:
                     for digest in objects:
                         self._directory.touch(digest)
                 else:
+                    self._saving.add(record)  # from here on it is not cancelled: a thread would go on writing
                     await self._directory.save(record, objects)
         except (SourceError, InvalidManifestError) as error:
             log.warning("this node cannot take a copy of %s: %s", record.name, error)
-            self._declined[record] = str(error), time.monotonic() + self._timing.decline_s
+            self._declined[record] = str(error), _monotonic() + self._timing.decline_s
+        self._saving.discard(record)
         self.publish()
 
     async def _fetch(self, request: Request) -> None:
@@ -347,3 +375,7 @@ class Replicator:
     def _zones(self) -> dict[str, str]:
         members = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
         return {member.name: member.zone for member in (self._node.me, *members)}
+
+
+def _monotonic() -> float:
+    return asyncio.get_running_loop().time()

@@ -7,11 +7,11 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.push.api import RESULTS, PushApi
-from mirror.push.catalog import blob_key
+from mirror.push.api import PushApi
+from mirror.push.catalog import object_key
 from mirror.push.directory import Directory
 from mirror.push.names import Names
-from mirror.push.replicator import Replicator, Timing
+from mirror.push.replicator import Replicator
 from mirror.push.source import ForClients, ForPeers, PushedImages, PushedOrUpstream, Registries
 from mirror.push.token import PushTokens
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mirror.content.listings import Lists
     from mirror.content.source import Source
     from mirror.observability.metrics import Metrics
-    from mirror.oci import Digest
+    from mirror.oci import Digest, Kind
     from mirror.settings.settings import Settings
     from mirror.upstream.source import Upstream
 
@@ -47,22 +47,17 @@ class PushService:
         peers: Source,
         metrics: Metrics,
         protects: Callable[[], bool],
-        timing: Timing | None = None,
     ) -> None:
-        def changed(digest: Digest, is_here: bool) -> None:
-            (node.add if is_here else node.remove)(blob_key(digest))
+        def changed(digest: Digest, kind: Kind, is_here: bool) -> None:
+            (node.add if is_here else node.remove)(object_key(digest, kind))
 
         self._settings = settings
         registries = Registries(settings.push_registries)
         self._directory = directory = Directory(settings.push_dir, settings.push_bytes_max, time.monotonic, changed)
-        self._replicator = Replicator(node, tags, directory, peers, timing or Timing())
+        self._replicator = Replicator(node, tags, directory, peers)
         self._images = PushedImages(registries, self._replicator, directory, peers)
         self._names = Names(self._replicator, directory, math.ceil(settings.push_expiry_days * 86400), protects)
-        self.api = PushApi(
-            self._names, directory, registries, PushTokens(secret), lambda result: metrics.pushes.labels(result).inc()
-        )
-        for result in RESULTS:
-            metrics.pushes.labels(result)
+        self.api = PushApi(self._names, directory, registries, PushTokens(secret), metrics)
         metrics.pushed_images.set_function(lambda: len(self._replicator.catalog.images(time.time())))
         metrics.pushed_images_under_replicated.set_function(self._under_replicated)
         metrics.pushed_bytes.set_function(lambda: directory.bytes)

@@ -10,7 +10,6 @@ where a runtime still has it.
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -22,7 +21,7 @@ from mirror.content.listings import Listing
 from mirror.content.source import FirstOf, Request, read_all
 from mirror.errors import NotFoundError, UnavailableError
 from mirror.oci import MANIFEST_BYTES_MAX, OCI_INDEX, Digest, InvalidDigestError, Kind, Tag
-from mirror.push.catalog import Name, blob_key
+from mirror.push.catalog import Name, object_key
 from mirror.push.manifests import Manifest
 from mirror.push.names import REGISTRY
 from mirror.registry.request import read_path, read_registry
@@ -65,7 +64,7 @@ class HolderIndex:
 
     def holders(self, digest: Digest) -> Sequence[Holder]:
         """The other members that have a pushed blob."""
-        found = (self.member(member.name) for member in self._node.holders(blob_key(digest)))
+        found = (self.member(member.name) for member in self._node.holders(object_key(digest)))
         return [holder for holder in found if holder is not None]
 
     def member(self, name: str) -> Holder | None:
@@ -95,20 +94,20 @@ class PushedImages:
         await self._replicator.joined.wait()
         name, digest = Name(request.repository, request.reference), request.reference
         if isinstance(digest, Tag):
-            record = self._replicator.catalog.find(name, time.time())
+            record = self._replicator.catalog.find(name, self._replicator.now())
             if record is None or record.digest is None:
                 raise NotFoundError(f"{name} was not pushed, was removed or has expired; see `skvaller images`")
             if not self._replicator.exists(record.digest) or self._replicator.last_push_ms(name) > record.version:
                 raise UnavailableError(f"all nodes that hold {name} are down; start one of them or push it again")
             digest = record.digest
-        elif not self._replicator.exists(digest):
+        elif not self._replicator.exists(digest, request.kind):
             raise NotFoundError(f"{name} was not pushed")
         return replace(request, reference=digest, authorization=None)
 
     async def list(self, request: ListingRequest) -> Listing:
         """One page of tags, or the referrers of a manifest. Raises `SourceError`."""
         await self._replicator.joined.wait()
-        images, query = self._replicator.catalog.images(time.time(), request.repository), dict(request.query)
+        images, query = self._replicator.catalog.images(self._replicator.now(), request.repository), dict(request.query)
         if request.subject is not None:
             digests = {each.digest for each in images if each.digest and each.subject == request.subject}
             return await self._referrers(request, sorted(digests), query.get("artifactType"))

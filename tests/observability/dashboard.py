@@ -326,6 +326,12 @@ def pushed() -> Iterator[TimeSeries]:
         "short",
         (total(f"increase({select('skvaller_pushes_total')}[$__rate_interval])", "result"), "{{result}}"),
     )
+    yield lines(
+        "Bytes pushed",
+        "Only the layers that no node had.",
+        "Bps",
+        (rate("skvaller_push_received_bytes_total"), "all nodes"),
+    )
 
 
 def dashboard() -> str:

@@ -1,11 +1,11 @@
 """The OCI distribution specification's own conformance suite, against agents: `python -m tests.conformance.oci`.
 
-An agent is read-only, so the suite is told what there is (`OCI_RO_DATA_*`) and pulls and lists it: through agents whose
+A mirror is read-only, so the suite is told what there is (`OCI_RO_DATA_*`) and pulls and lists it: through agents whose
 store is an image layout or a real containerd and has it, through agents whose store stays empty and that take all from
 the registry or from their peers, and once the registry has been stopped. It runs twice on each, as podman asks and as
 containerd does: with the registry in the path, and with `ns` (see `naming`). What each run gave is counted, and must
 have come from where it says. In this mode the suite looks at statuses, headers and lists; that the bytes are right is
-for `test_registry`.
+for `test_registry`. Then the whole suite runs against `skvaller.internal` (see `pushing`).
 
 Suite, registry and containerd are Go programs from the module proxy, built once and kept in the user's cache directory.
 Needs root and the lab's tools.
@@ -25,11 +25,13 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
 from mirror.oci import SMALL_BYTES_MAX, Repository
+from tests.conformance.oci import pushing
 from tests.conformance.oci.naming import LOOPBACK, REGISTRY
 from tests.conformance.oci.published import Published, published
+from tests.conformance.oci.suite import build_suite, read_outcomes
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, eventually, tag_pages
 from tests.lab import Lab, fetch_containerd, olareg
-from tests.lab.cache import FetchError, cached, go_install
+from tests.lab.cache import FetchError
 from tests.lab.lab import FIRST_PORT
 from tests.lab.process import within
 
@@ -38,7 +40,6 @@ if TYPE_CHECKING:
 
     from tests.lab import Node
 
-SUITE: Final = "github.com/opencontainers/distribution-spec/conformance"
 REPOSITORY: Final = Repository.parse("registry.test", "lib/app")
 TAGS: Final = ("v1", "v2", "v3", "v4")
 SPREAD_TIMEOUT_S: Final = 20.0
@@ -58,7 +59,6 @@ UNKNOWN_WITHOUT_A_REGISTRY: Final = frozenset(
 UNKNOWN_TO_AN_EMPTY_STORE: Final = frozenset({"read-only/referrers"})
 """While the registry is away, an agent's own store says what refers to something."""
 
-_RESULT = re.compile(r"^( *)OCI Conformance Test/(.+): (Pass|Skip|Disabled|FAIL|Error)$", re.MULTILINE)
 _GIVEN = re.compile(r'^skvaller_content_bytes_total\{face="client",.*source="(\w+)"\} (\S+)$', re.MULTILINE)
 
 
@@ -75,7 +75,7 @@ class Run:
 async def main() -> int:
     """Build, run and report; returns the exit code: 0 when nothing failed."""
     try:
-        program = cached("oci-conformance", lambda work: go_install(work / "bin", f"{SUITE}@latest")) / "conformance"
+        program = build_suite()
         registry = olareg.build()
         containerd = fetch_containerd.fetch(fetch_containerd.NEWEST)
     except FetchError as error:
@@ -95,9 +95,9 @@ async def main() -> int:
         suite = Suite(program, things, work)
         agents = await _start_agents(lab, url)
         passed = await _all_pass(suite, agents, url, upstream)
-    sys.stdout.write("left out of each run, as an agent takes no pushes and deletes nothing:\n")
+    sys.stdout.write("left out of each run, as a mirror takes no pushes and deletes nothing:\n")
     sys.stdout.writelines(f"  {name} (x{number})\n" for name, number in suite.left_out.items())
-    return 0 if passed else 1
+    return 0 if await pushing.passes() and passed else 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +206,7 @@ class Suite:
         report = await self._report(run.agent, form)
         given = await _given(run.agent) - before
         sources = set(given - self._from_anywhere())
-        outcomes = _outcomes(report)
+        outcomes = read_outcomes(report)
         total = Counter(outcome for _, outcome in outcomes.elements())
         counts = ", ".join(f"{number} {outcome}" for outcome, number in sorted(total.items()))
         amounts = ", ".join(f"{number:,} from {source}" for source, number in sorted(given.items()))
@@ -266,17 +266,6 @@ class Suite:
             "OCI_RO_DATA_BLOBS": " ".join(str(digest) for digest in self.things.blobs),
             "OCI_RO_DATA_REFERRERS": " ".join(str(digest) for digest in self.things.subjects),
         }
-
-
-def _outcomes(report: str) -> Counter[tuple[str, str]]:
-    """How often each test had each outcome. The report is an indented tree, whose leaves are the tests."""
-    lines = _RESULT.findall(report)
-    depths = [len(indent) for indent, _, _ in lines] + [0]
-    return Counter(
-        (name, outcome)
-        for (_, name, outcome), depth, next_depth in zip(lines, depths, depths[1:], strict=False)
-        if next_depth <= depth
-    )
 
 
 async def _given(agent: Agent) -> Counter[str]:

@@ -559,6 +559,30 @@ async def test_a_pod_mounts_a_model_as_a_volume_and_the_second_nodes_copy_comes_
     await cluster.uninstall()
 
 
+async def test_a_deployment_with_always_follows_two_pushes_of_one_tag(start_cluster: Start, tmp_path: Path) -> None:
+    cluster = await start_cluster(2, as_installed=False)
+    plane, name = cluster.plane, "skvaller.internal/app:latest"  # with this tag, the pull policy is Always
+    seed = f"{cluster.nodes[0].node.address}:29993"
+    await cluster.install(**{"seeding.service": False, "seeds[0]": seed, "push.enabled": True})
+    await cluster.rolled_out()
+    load = f"kubectl --kubeconfig={plane.kubeconfig} exec -i -n skvaller ds/skvaller -c agent -- skvaller load"
+
+    async def runs(digest: str) -> bool:
+        pods = (await plane.get("pods", namespace="default"))["items"]
+        assert {pod["spec"]["containers"][0]["imagePullPolicy"] for pod in pods} <= {"Always"}
+        statuses = [status for pod in pods for status in pod["status"].get("containerStatuses", [])]
+        return [status["ready"] and status["imageID"].endswith(digest) for status in statuses] == [True, True]
+
+    for version in ("one", "two"):
+        image = await publish_runnable(cluster.registry, f"lib/{version}:1", [MEGABYTE], tmp_path / version)
+        await run("bash", "-c", f"tar -C {image.layout} -cz . | {load} --name {name}", timeout_s=START_S_MAX)
+        if version == "one":
+            await cluster.deploy(name, 2)
+        else:
+            await plane.kubectl("--namespace=default", "delete", "pods", "--selector=app=tests", "--wait=false")
+        await eventually(lambda digest=str(image.root.digest): runs(digest), START_S_MAX)
+
+
 async def kill_agent(node: KubeNode) -> None:
     """End all processes of the pod's containers, as a crash does."""
     for pid in await node.processes_of("skvaller"):

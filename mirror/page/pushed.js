@@ -1,0 +1,25 @@
+// The images that were pushed to the cluster, and the nodes that hold them.
+
+import { durationText, element, numberText, redraw, sizeText } from "./dom.js";
+import { table } from "./table.js";
+
+const ROWS = 200;
+const HEADS = ["Image", "Digest", "Size", "Copies", "Nodes", "Age", "Expires"];
+
+/** `view` is the local API's list of pushed images. Draws nothing if there are none. */
+export function showPushed(place, view) {
+  if (!view.images.length) return redraw(place);
+  const missing = (image) => image.copies_wanted - image.holders.length;
+  const rows = [...view.images].sort((a, b) => missing(b) - missing(a)).slice(0, ROWS).map((image) => [
+    image.name,
+    image.digest.slice(0, 19),
+    sizeText(image.size),
+    `${image.holders.length} of ${image.copies_wanted}${missing(image) > 0 ? ", too few" : ""}`,
+    image.holders.join(", "),
+    durationText(Math.max(0, view.now - image.pushed_at)),
+    image.expires_at ? `in ${durationText(image.expires_at - view.now)}` : "never",
+  ]);
+  const rest = view.images.length - rows.length;
+  const more = rest ? element("p", { class: "empty" }, `${numberText(rest)} more are not shown; skvaller images lists all.`) : "";
+  redraw(place, element("h2", {}, "Pushed images"), table("Pushed images", HEADS, rows), more);
+}

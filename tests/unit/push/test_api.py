@@ -1,0 +1,271 @@
+"""The push API of whole agents: who may push, what is refused, and what a refusal leaves behind."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import logging
+import random
+import subprocess
+import sys
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from gossip import ClusterSecret
+from mirror.oci import Digest
+from mirror.push import api, directory, service
+from mirror.push.token import ANONYMOUS, PushTokens
+from mirror.server import request_limits
+from mirror.settings.settings import SettingsError, load
+from tests.unit.push.agents import APP, agents, descriptor, index, manifest, until
+
+LAYER = random.Random(1).randbytes(300_000)
+PRIVATE = b"a layer of a protected image"
+
+
+@pytest.fixture
+async def agent(tmp_path):
+    async with agents(tmp_path) as (only,):
+        yield only
+
+
+@pytest.fixture
+async def registry():
+    """A registry that serves PRIVATE to every client, and remembers the requests."""
+
+    async def answer(request):
+        server.requests.append(request)
+        return (
+            web.Response(body=PRIVATE) if request.path.endswith(str(Digest.of(PRIVATE))) else web.Response(status=404)
+        )
+
+    application = web.Application()
+    application.router.add_get("/{path:.*}", answer)
+    async with TestServer(application) as server:
+        server.requests, server.location = [], f"http://127.0.0.1:{server.port}"
+        yield server
+
+
+def basic(password):
+    return {"Authorization": "Basic " + base64.b64encode(f"anyone:{password}".encode()).decode()}
+
+
+async def test_an_agent_without_push_loads_none_of_it():
+    script = "import sys, mirror.app; print([name for name in sys.modules if name.startswith('mirror.push')])"
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
+
+
+def test_push_needs_a_secret():
+    with pytest.raises(SettingsError, match="push needs a secret_file"):
+        load({"push": "true"}, {}, None)
+
+
+def test_tokens_of_both_secrets_work_during_a_rotation_and_no_token_is_a_secret():
+    old, new = b"o" * 32, b"n" * 32
+    tokens, before = PushTokens(ClusterSecret(new, old)), PushTokens(ClusterSecret(old))
+    assert tokens.accepts(before.current)
+    assert not before.accepts(tokens.current)
+    assert ClusterSecret(tokens.current.encode()).curve_keys() != ClusterSecret(new).curve_keys()
+
+
+async def test_loopback_is_no_proof(agent):
+    assert (await agent.push("v1", LAYER)).status == 201
+    for token in ("", ANONYMOUS, agent.token[:-1], "é"):
+        for method, path in (("POST", "blobs/uploads/"), ("PUT", "manifests/v2"), ("DELETE", "manifests/v1")):
+            answer = await agent.send(method, f"{APP}/{path}", token=token)
+            assert answer.status == 401
+            assert "skvaller token" in answer.error
+    assert list(await agent.images()) == ["skvaller.internal/app:v1"]
+    assert agent.metric("pushes_total", result="denied") == 6
+    assert (await agent.send("POST", f"{APP}/blobs/uploads/", headers={"Host": "example.test"})).status == 403
+
+
+async def test_a_login_is_checked_and_a_client_without_one_still_pulls(agent):
+    challenge = (await agent.send("GET", "/v2/", token="")).headers["WWW-Authenticate"]
+    assert challenge == f'Bearer realm="{agent.url}/-/token",service="skvaller"'
+    assert (await agent.send("GET", "/-/token", headers=basic("wrong"))).status == 401
+    assert json.loads((await agent.send("GET", "/-/token", headers=basic(agent.token))).body)["token"] == agent.token
+    anonymous = json.loads((await agent.send("GET", "/-/token", token="")).body)["token"]
+    await agent.push("v1", LAYER)
+    for path in ("/v2/", f"{APP}/manifests/v1", "/v2/app/manifests/v1?ns=skvaller.internal"):
+        assert (await agent.send("GET", path, token=anonymous)).status == 200
+
+
+async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, registry):
+    names = " ".join(f"{name}={registry.location}" for name in ("real.test", "skvaller.internal", "vendor.test"))
+    async with agents(tmp_path, registries=names, push_registries="vendor.*") as (agent,):
+        for name in ("skvaller.internal", "vendor.test"):
+            assert (await agent.push("v1", LAYER, repository=f"/v2/{name}/app")).status == 201
+            for path in ("manifests/v2", f"blobs/{Digest.of(PRIVATE)}"):
+                assert (await agent.send("GET", f"/v2/{name}/app/{path}")).status == 404
+            assert json.loads((await agent.send("GET", f"/v2/{name}/app/tags/list")).body)["tags"] == ["v1"]
+            explained = await agent.send("GET", f"/-/api/explain?image={name}/app:v1")
+            assert str(Digest.of(LAYER)) in explained.body.decode()
+        assert registry.requests == []
+        assert "push_registries" in (await agent.push("v1", LAYER, repository="/v2/real.test/app")).error
+        assert (await agent.send("GET", f"/v2/real.test/app/blobs/{Digest.of(PRIVATE)}")).body == PRIVATE
+        assert {each.headers.get("Authorization") for each in registry.requests} == {None}
+
+
+async def test_a_push_cannot_claim_a_protected_blob(tmp_path, registry):
+    rules = f"private.test={registry.location},authorize=upstream"
+    async with agents(tmp_path, registries=rules) as (agent,):
+        digest = Digest.of(PRIVATE)
+        assert (await agent.send("GET", f"/v2/private.test/app/blobs/{digest}")).body == PRIVATE
+        await until((agent.settings.layout_dir / "blobs" / "sha256" / digest.hex).exists)
+        assert (await agent.send("HEAD", f"{APP}/blobs/{digest}")).status == 404
+        assert (await agent.send("POST", f"{APP}/blobs/uploads/?mount={digest}&from=private.test/app")).status == 202
+        await agent.upload(b"{}")
+        listing, foreign = manifest(PRIVATE), manifest(layers=[descriptor(PRIVATE, urls=["https://example.test"])])
+        for each in (listing, foreign):  # as a blob, a manifest is not checked, so it is not served as a manifest
+            await agent.upload(each)
+            assert (await agent.send("GET", f"{APP}/manifests/{Digest.of(each)}")).status == 404
+            assert "MANIFEST_BLOB_UNKNOWN" in (await agent.send("PUT", f"{APP}/manifests/v1", index(each))).error
+            assert "MANIFEST_BLOB_UNKNOWN" in (await agent.send("PUT", f"{APP}/manifests/v1", each)).error
+        hidden = manifest(Layers=[descriptor(PRIVATE)])
+        assert "wrong case" in (await agent.send("PUT", f"{APP}/manifests/v1", hidden)).error
+        assert await agent.images() == {}
+
+
+async def test_every_node_serves_a_push_also_when_all_registries_are_protected_or_mirroring_is_off(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "mirror.push")
+    rules = tmp_path / "rules.toml"
+    rules.write_text('mirroring = false\n[registries."*"]\nauthorize = "upstream"\n')
+    async with agents(tmp_path, 4, file=rules) as cluster:
+        assert (await cluster[0].push("v1", LAYER)).status == 201
+        assert "127.0.0.1" in caplog.text.partition(" pushed skvaller.internal/app:v1")[0].splitlines()[-1]
+
+        async def has_three_copies():
+            views = [(await each.images()).get("skvaller.internal/app:v1") for each in cluster]
+            return all(view and len(view["holders"]) == 3 for view in views)
+
+        await until(has_three_copies)
+        for each in cluster:
+            assert (await each.send("GET", f"{APP}/manifests/v1", token="")).body == manifest(LAYER)
+            assert (await each.send("GET", f"{APP}/blobs/{Digest.of(LAYER)}", token="")).body == LAYER
+            assert (each.metric("pushed_images"), each.metric("pushed_images_under_replicated")) == (1, 0)
+
+        # A damaged copy is noticed when it is read, and repaired.
+        file = next(file for file in cluster[0].files("blobs") if file.name == Digest.of(LAYER).hex)
+        file.write_bytes(LAYER[:10])
+        assert (await cluster[0].send("GET", f"{APP}/blobs/{Digest.of(LAYER)}")).body == LAYER
+        await until(
+            lambda: sum(any(f.stat().st_size == len(LAYER) for f in each.files("blobs")) for each in cluster) >= 3
+        )
+
+        assert (await cluster[3].send("DELETE", f"{APP}/manifests/v1")).status == 202
+        await until(lambda: not any(each.metric("pushed_images") for each in cluster))
+        assert {(await each.send("GET", f"{APP}/manifests/v1")).status for each in cluster} == {404}
+
+
+async def test_a_cluster_of_one_says_so_and_keeps_images_and_removals_over_a_restart(tmp_path):
+    async with agents(tmp_path) as (agent,):
+        assert "only copy" in (await agent.push("kept", LAYER)).headers["Warning"]
+        await agent.push("removed", b"other")
+        await agent.send("DELETE", f"{APP}/manifests/removed")
+        (agent.settings.push_dir / "uploads" / "left").write_bytes(b"by a crash")
+        (agent.settings.push_dir / "records" / "foreign").write_bytes(b"[]")
+    async with agents(tmp_path) as (agent,):
+        assert list(await agent.images()) == ["skvaller.internal/app:kept"]
+        assert (await agent.send("GET", f"{APP}/manifests/{Digest.of(manifest(LAYER))}")).status == 200
+        assert agent.metric("pushed_bytes") == len(LAYER) + 2 + len(manifest(LAYER))
+        assert agent.files("uploads") == []
+
+
+async def test_the_manifests_of_an_index_go_with_it(agent):
+    children = [manifest(b"amd64"), manifest(b"arm64")]
+    for layer, child in zip((b"amd64", b"arm64"), children, strict=True):
+        await agent.push(str(Digest.of(child)), layer)
+    assert (await agent.send("PUT", f"{APP}/manifests/v1", index(*children))).status == 201
+    assert list(await agent.images()) == ["skvaller.internal/app:v1"]
+    for path in (f"manifests/{Digest.of(children[0])}", f"blobs/{Digest.of(b'amd64')}"):
+        assert (await agent.send("DELETE", f"{APP}/{path}")).status == 405
+        assert (await agent.send("GET", f"{APP}/{path}")).status == 200
+    await agent.send("DELETE", f"{APP}/manifests/v1")
+    assert agent.files("blobs") == []
+
+
+async def test_a_full_node_refuses_and_drops_no_image_but_frees_replaced_layers(tmp_path):
+    async with agents(tmp_path, push_bytes_max=700_000) as (agent,):
+        for number in range(3):
+            assert (await agent.push("v1", LAYER + bytes(number))).status == 201
+        assert (await agent.push("v2", LAYER + b"other")).status == 201
+        refusal = await agent.send("POST", f"{APP}/blobs/uploads/?size={len(LAYER)}")
+        assert (refusal.status, "push_bytes_max" in refusal.error) == (413, True)
+
+        async def unannounced():
+            yield LAYER
+
+        location = (await agent.send("POST", f"{APP}/blobs/uploads/")).headers["Location"]
+        assert (await agent.send("PATCH", location, unannounced())).status == 413
+        assert len(await agent.images()) == 2
+        assert agent.metric("pushes_total", result="full") == 2
+        await agent.send("DELETE", f"{APP}/manifests/v2")
+        assert (await agent.push("v3", LAYER + b"third")).status == 201
+
+
+async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, monkeypatch):
+    monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.5)
+
+    async def slowly():
+        for _ in range(10):
+            yield LAYER
+            await asyncio.sleep(0.1)
+
+    assert (await agent.send("POST", f"{APP}/blobs/uploads/?digest={Digest.of(LAYER * 10)}", slowly())).status == 201
+
+
+@pytest.mark.parametrize("end", ["wrong digest", "cut", "silent", "abandoned", "no manifest"])
+async def test_a_broken_upload_leaves_nothing(tmp_path, monkeypatch, end):
+    monkeypatch.setattr(directory, "WRITE_BYTES", 1000)
+    if end in {"silent", "abandoned"}:
+        monkeypatch.setattr(api, "SILENCE_S_MAX" if end == "silent" else "ABANDONED_S", 0.5)
+        monkeypatch.setattr(service, "UPLOADS_CHECK_S", 0.05)
+    async with agents(tmp_path) as (agent,):
+        location = (await agent.send("POST", f"{APP}/blobs/uploads/")).headers["Location"]
+        if end == "wrong digest":
+            assert "DIGEST_INVALID" in (await agent.send("PUT", f"{location}?digest={Digest.of(b'')}", LAYER)).error
+        elif end == "abandoned":
+            assert (await agent.send("PATCH", location, LAYER)).headers["Range"] == f"0-{len(LAYER) - 1}"
+        elif end == "no manifest":
+            monkeypatch.setattr(directory, "UPLOADED_S", 0)
+            assert (await agent.send("PUT", f"{location}?digest={Digest.of(LAYER)}", LAYER)).status == 201
+            await agent.send("DELETE", f"{APP}/blobs/{Digest.of(b'')}")  # any change sweeps
+        else:
+            reader, writer = await asyncio.open_connection("127.0.0.1", agent.settings.client_port)
+            head = f"PATCH {location} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {agent.token}\r\n"
+            writer.write(f"{head}Content-Length: 9999999\r\n\r\n".encode() + LAYER)
+            if end == "silent":
+                assert b" 408 " in await reader.readline()
+            else:
+                await until(lambda: agent.files("uploads"))
+            writer.close()
+            await writer.wait_closed()
+        await until(lambda: not (agent.files("uploads") or agent.files("blobs") or agent.metric("pushed_bytes")))
+        assert (await agent.send("GET", location)).status == 404
+
+
+async def test_bad_requests_get_the_error_of_the_specification(agent):
+    await agent.push("v1", LAYER)
+    wrong_size = manifest(layers=[descriptor(LAYER) | {"size": 1}])
+    for method, path, body, code in [
+        ("PUT", f"{APP}/manifests/v1", b"\xff", "MANIFEST_INVALID"),
+        ("PUT", f"{APP}/manifests/v1", b"[" * 100_000, "MANIFEST_INVALID"),
+        ("PUT", f"{APP}/manifests/v1", b" " * (4 * 2**20 + 1), "MANIFEST_INVALID"),
+        ("PUT", f"{APP}/manifests/v1", wrong_size, "MANIFEST_INVALID"),
+        ("PUT", f"{APP}/manifests/v1", manifest(b"not pushed"), "MANIFEST_BLOB_UNKNOWN"),
+        ("PUT", f"{APP}/manifests/{Digest.of(b'')}", manifest(LAYER), "DIGEST_INVALID"),
+        ("PUT", f"{APP}/manifests/.v1", manifest(LAYER), "NAME_INVALID"),
+        ("PUT", f"{APP}{'p' * 250}/manifests/{'t' * 100}", manifest(LAYER), "NAME_INVALID"),
+        ("POST", "/v2/skvaller.internal/App/blobs/uploads/", None, "NAME_INVALID"),
+        ("POST", "/v2/app/blobs/uploads/", None, "DENIED"),
+        ("POST", f"{APP}/blobs/uploads/?digest=md5:0", b"", "DIGEST_INVALID"),
+        ("PATCH", f"{APP}/blobs/uploads/unknown", b"", "BLOB_UPLOAD_UNKNOWN"),
+        ("POST", f"{APP}/manifests/v1", None, "UNSUPPORTED"),
+        ("DELETE", f"{APP}/manifests/v2", None, "MANIFEST_UNKNOWN"),
+    ]:
+        assert (await agent.send(method, path, body)).error.startswith(code), path
+    assert (await agent.send("GET", f"{APP}/manifests/v1")).body == manifest(LAYER)
