@@ -33,6 +33,8 @@ class Timing:
     """How often the event loop's lag is measured while something waits for a peer."""
     lag_s_min: float = 0.02
     """A timer may be this late on an idle agent. Only the rest counts as lag."""
+    pause_s: float = 0.1
+    """So much lag in total is ignored. It is one garbage collection or import, and no sign of a busy node."""
     lag_memory_s: float = 10.0
     lag_factor: float = 4.0
     allowance_s_max: float = 10.0
@@ -132,7 +134,7 @@ class Health:
     def allowance_s(self, now: float) -> float:
         """How much to add to a deadline for a peer. It is 0 on an agent that keeps up."""
         lag_s = sum(seconds for at, seconds in self._lags if at > now - self.timing.lag_memory_s)
-        return min(self.timing.lag_factor * lag_s, self.timing.allowance_s_max)
+        return min(self.timing.lag_factor * max(0.0, lag_s - self.timing.pause_s), self.timing.allowance_s_max)
 
     def is_lagging(self, now: float) -> bool:
         """Whether this agent lags so much that the rates it measures say nothing about its peers."""

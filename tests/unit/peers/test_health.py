@@ -6,7 +6,9 @@ import pytest
 
 from mirror.peers.health import FAILURES_IN_A_ROW, Health, Timing, Verdict
 
-TIMING = Timing(lag_s_min=0.0, lag_factor=2.0, lag_memory_s=10.0, allowance_s_max=5.0, avoid_s=10.0, needed_s=60.0)
+TIMING = Timing(
+    lag_s_min=0.0, pause_s=0.0, lag_factor=2.0, lag_memory_s=10.0, allowance_s_max=5.0, avoid_s=10.0, needed_s=60.0
+)
 EVIDENCE = {
     "probe failed": lambda health: health.probe_failed("ann", "no answer", 0.0),
     "probe trickled": lambda health: health.probe_trickled("ann", "too little", 0.0, 0.0),
@@ -84,8 +86,9 @@ def test_the_allowance_grows_with_recent_lag_up_to_a_limit(lags, now, allowance_
     assert health.allowance_s(now) == allowance_s
 
 
-def test_the_jitter_of_an_idle_agent_is_no_lag():
+def test_the_jitter_of_an_idle_agent_and_one_short_pause_are_no_lag():
     health = Health()
     for number in range(200):
         health.lagged(0.005, number * 0.05)
+    health.lagged(0.1, 10.0)
     assert health.allowance_s(10.0) == 0
