@@ -9,7 +9,7 @@ import pytest
 
 from mirror.access import tags as tags_module
 from mirror.access.authorization import Authorization
-from mirror.access.policy import TAG_MOMENT_S, Authorize, Policy, RegistryPolicy, Unreachable
+from mirror.access.policy import TAG_MOMENT_S, Authorize, Deleted, Policy, RegistryPolicy, Unreachable
 from mirror.access.policy import Tags as Rule
 from mirror.access.tags import Tags
 from mirror.cluster.keys import Known
@@ -23,6 +23,7 @@ REPOSITORY = Repository("registry.test", "lib/app")
 V1 = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"))
 OLD, NEW, OTHER = Digest.of(b"old"), Digest.of(b"new"), Digest.of(b"other")
 NOW = 1_000_000.0
+KEEP = {"deleted": Deleted.KEEP}
 
 
 @dataclass
@@ -71,6 +72,7 @@ class Stage:
     objects: Objects = field(default_factory=Objects)
     heard: Heard = field(default_factory=Heard)
     now: float = NOW
+    kept: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.together = Alone(self.upstream)
@@ -86,6 +88,8 @@ class Stage:
             lambda: policy,
             remember=self.heard.remember,
             clock=lambda: self.now,
+            copies=lambda digest: int(digest in self.objects.held),
+            kept=self.kept.append,
         )
 
     def knows(self, known: Known) -> None:
@@ -304,3 +308,35 @@ async def test_of_a_protected_registry_that_is_away_strangers_get_the_last_known
     else:
         with pytest.raises(UnavailableError):
             await meaning(tags)
+
+
+@pytest.mark.parametrize(
+    ("status", "rules", "known", "logged"),
+    [
+        (404, {}, Known(OLD, 1), 'set deleted = "keep" in [registries."registry.test"]'),
+        (404, KEEP | {"authorize": Authorize.UPSTREAM}, Known(OLD, 1), "protected registry"),
+        (404, KEEP, Known(OLD, 1, recalled=True), "the tag was invalidated"),
+        (404, KEEP, Known(Digest.of(b"held by nobody"), 1), ""),
+        (401, KEEP, Known(OLD, 1), ""),
+        (403, KEEP, Known(OLD, 1), ""),
+    ],
+)
+async def test_a_refusal_stands_unless_a_deleted_tag_is_to_be_kept(
+    stage: Stage, caplog: pytest.LogCaptureFixture, status: int, rules: dict[str, object], known: Known, logged: str
+) -> None:
+    stage.knows(known)
+    stage.upstream.failure = RefusedError(status)
+    with pytest.raises(RefusedError):
+        await meaning(stage.tags(**rules))
+    assert logged in caplog.text if logged else not caplog.text
+    assert stage.kept == []
+
+
+async def test_a_deleted_tag_that_is_kept_is_served_logged_and_counted(
+    stage: Stage, caplog: pytest.LogCaptureFixture
+) -> None:
+    stage.knows(Known(OLD, 1))
+    stage.upstream.failure = RefusedError(404)
+    assert await meaning(stage.tags(**KEEP)) == OLD
+    assert f"1 node holds {OLD}" in caplog.text
+    assert stage.kept == ["registry.test"]

@@ -1,0 +1,454 @@
+"""A seeded model of tags: the agents' own classes against an oracle that remembers what really happened.
+
+Registries move and delete tags, and go down. Nodes of two platforms import, pull, copy, remove, restart and die. Gossip
+is one shared index without delay; a stopped agent's elements stay in it until the others forget that agent.
+`pytest tests/simulation/test_tags.py -k 7` repeats a seed.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from gossip.state.index import Index
+from mirror.access.authorization import Authorization
+from mirror.access.policy import Deleted, Policy, RegistryPolicy
+from mirror.access.tags import RENEWAL_S, Tags
+from mirror.cluster.advertised import Advertised
+from mirror.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.cluster.tag_notes import TagNotes
+from mirror.cluster.tags import ClusterTags
+from mirror.content.source import Request
+from mirror.errors import NotFoundError, RefusedError, SourceError, UnavailableError
+from mirror.oci import Descriptor, Digest, Kind, Repository, Tag
+from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet
+from mirror.stores.notes import Arrival
+from tests.gating import Alone
+from tests.lab.cache import run
+
+SEEDS, STEPS, NODES = range(10), 120, 5
+APP = Repository("registry.test", "app")
+TAGS = PUBLISHED, LOCAL = Tag("published"), Tag("local")
+"""The registry never has the second one."""
+ARCHITECTURES = ("amd64", "arm64")
+SKEW_S = 20
+
+
+@pytest.fixture(scope="module")
+def released():
+    """The modules `keys` and `tags` of commit 53c9dd9."""
+    modules = {name: ModuleType(f"released_{name}") for name in ("keys", "tags")}
+    with pytest.MonkeyPatch.context() as patch:
+        for name, module in modules.items():
+            source = run("git", "show", f"53c9dd9:mirror/cluster/{name}.py", directory=Path(__file__).parent)
+            patch.setitem(sys.modules, module.__name__, module)
+            exec(source.replace("from mirror.cluster.keys", "from released_keys"), vars(module))
+        yield modules
+
+
+class Member:
+    """One agent's view of the shared index."""
+
+    def __init__(self, index, groups=group_of):
+        self.index, self.slot, self.own, self.group_of = index, index.claim_slot(), {}, groups
+        self.groups_grown_since = index.groups_grown_since
+
+    @property
+    def group_changes(self):
+        return self.index.group_changes
+
+    def keys_in_group(self, group):
+        return [key for key in self.index.keys_in_group(group) if self.group_of(key)]
+
+    def holds(self, key):
+        return key in self.own
+
+    def add(self, key):
+        if key not in self.own:
+            [self.own[key]] = self.index.insert(self.slot, [key])
+
+    def remove(self, key):
+        if key in self.own:
+            self.index.discard(self.slot, self.own.pop(key))
+
+    def forget(self):
+        for key in list(self.own):
+            self.remove(key)
+
+
+class ReleasedAgent:
+    """What an agent of 53c9dd9 does with tags."""
+
+    def __init__(self, machine, member, released):
+        self.machine, self.member, self.names = machine, member, {}
+        self.tags = released["tags"].ClusterTags(member)
+
+    def heard(self, event):
+        if isinstance(event, TagSet | TagRemoved):
+            self.member.remove(self.names.pop(event.tag, None))
+        if isinstance(event, TagSet):
+            self.names[event.tag] = TagElement(TagFact.STORED, event.at, event.digest, tag_group(APP, event.tag)).key
+            self.member.add(self.names[event.tag])
+
+    async def settle(self):
+        self.tags.tidy(self.machine.now())
+
+    async def resolve(self, tag):
+        world, request = self.machine.world, Request(APP, Kind.MANIFEST, tag)
+        try:
+            digest = (await world.resolve(request)).digest
+        except UnavailableError:
+            if not (last := self.tags.known(APP, tag, self.machine.now()).last):
+                raise
+            return (await world.resolve(request.by_digest(last))).digest
+        self.tags.verified(APP, tag, digest, self.machine.now(), RENEWAL_S)
+        return digest
+
+
+class Agent:
+    """Today's classes, put together as in `mirror.app`."""
+
+    def __init__(self, machine, member):
+        self.machine, self.member, self.advertised, world = machine, member, Advertised(), machine.world
+        self.tags = ClusterTags(member, f"linux/{machine.architecture}")
+        self.notes = TagNotes(member, self.tags, machine, self.advertised, publish=self.publish, clock=machine.now)
+        policy = Policy({APP.registry: RegistryPolicy(deleted=Deleted.KEEP if world.keeps else Deleted.FAIL)})
+        self.resolver = Tags(
+            world,
+            Alone(world),
+            Authorization(world, lambda: policy, clock=machine.now, key=b"k"),
+            self.tags,
+            lambda: policy,
+            remember=machine.remember,
+            clock=machine.now,
+            copies=lambda digest: len(world.holders(digest)),
+        )
+
+    def heard(self, event):
+        if isinstance(event, ContentAdded | ContentRemoved):
+            change = self.advertised.add if isinstance(event, ContentAdded) else self.advertised.remove
+            change(content_key(event.digest))
+        self.notes.heard(event)
+
+    async def publish(self):
+        for change, keys in zip((self.member.remove, self.member.add), self.advertised.changes(), strict=True):
+            for key in keys:
+                change(key)
+
+    async def settle(self):
+        await self.notes.settle()
+        await self.notes.save()
+        self.tags.tidy(self.machine.now())
+
+    async def resolve(self, tag):
+        return (await self.resolver.resolve(Request(APP, Kind.MANIFEST, tag))).digest
+
+
+@dataclass
+class Held:
+    """An image in a store; `witnessed` is the oracle's: the last events that its node had the chance to note on it."""
+
+    arrival: Arrival
+    notes: list[str]
+    witnessed: dict[tuple[str, Tag], int]
+
+
+class Machine:
+    """A node with a store that behaves like containerd. `shadow` is its agent in a cluster that was never updated."""
+
+    def __init__(self, world, architecture, *, old):
+        self.world, self.architecture, self.old = world, architecture, old
+        self.skew_s = world.dice.uniform(-SKEW_S, SKEW_S)
+        self.images, self.names, self.members = {}, {}, []
+        self.agent = self.shadow = None
+
+    def now(self):
+        return self.world.now + self.skew_s
+
+    def start(self):
+        world = self.world
+        self.forget()
+        own = Member(world.index, world.released["keys"].group_of if self.old else group_of)
+        self.members = [own, Member(world.shadow_index)]
+        self.agent = ReleasedAgent(self, own, world.released) if self.old else Agent(self, own)
+        self.shadow = ReleasedAgent(self, self.members[1], world.released)
+        self.emit(*map(ContentAdded, self.images), *self.names.values())
+
+    def forget(self):
+        for member in self.members:
+            member.forget()
+
+    def emit(self, *events):
+        for agent in filter(None, (self.agent, self.shadow)):
+            for event in events:
+                agent.heard(event)
+
+    def store(self, digest, tag=None, *, pulled):
+        if digest not in self.images:
+            self.images[digest] = Held(Arrival(int(self.now() * 1000), pulled), [], {})
+            self.emit(ContentAdded(digest))
+        if pulled:
+            self.images[digest].arrival = self.images[digest].arrival._replace(pulled=True)
+        if tag:
+            self.names[tag] = TagSet(APP, tag, digest, int(self.now()))
+            self.emit(self.names[tag])
+
+    def remove(self, digest):
+        for tag in [tag for tag, name in self.names.items() if name.digest == digest]:
+            del self.names[tag]
+            self.emit(TagRemoved(APP, tag))
+        del self.images[digest]
+        self.emit(ContentRemoved(digest))
+
+    async def remember(self, request, digest):
+        """containerd writes its own names."""
+
+    async def read_notes(self):
+        return {digest: held.notes for digest, held in self.images.items()}
+
+    async def write_notes(self, notes):
+        for digest, lines in notes.items():
+            self.images[digest].notes = list(lines)
+        return notes
+
+    async def arrivals(self, tags):
+        return [self.images[each.digest].arrival for each in tags]
+
+    def blob_file(self, digest):
+        return self.world.blobs / digest.hex
+
+
+class World:
+    """The registry, the machines and the oracle."""
+
+    def __init__(self, seed, blobs, released, *, mixed):
+        self.dice, self.blobs, self.released, self.mixed = random.Random(seed), blobs, released, mixed
+        self.now, self.up, self.keeps, self.published = 1.8e9, True, seed % 2 == 0, None
+        self.index, self.shadow_index = Index(group_of), Index(group_of)
+        self.architectures = {}
+        self.archives = []
+        self.history = []
+        """The registry's answers, in order; None stands for an invalidation."""
+        self.checked = Counter()
+        self.machines = [self.new_machine(number) for number in range(NODES)]
+
+    def new_machine(self, number):
+        machine = Machine(self, ARCHITECTURES[number % 2], old=self.mixed and self.dice.random() < 0.5)
+        machine.start()
+        return machine
+
+    def build(self, *architectures):
+        def blob(document):
+            data = json.dumps(document | {"build": len(self.architectures)}).encode()
+            (self.blobs / Digest.of(data).hex).write_bytes(data)
+            return {"digest": str(Digest.of(data))}
+
+        platforms = [{"os": "linux", "architecture": each} for each in architectures]
+        images = [blob({"config": blob(each)}) | {"platform": each} for each in platforms]
+        digest = Digest.parse((images[0] if len(images) == 1 else blob({"manifests": images}))["digest"])
+        self.architectures[digest] = architectures
+        return digest
+
+    @property
+    def running(self):
+        return [each for each in self.machines if each.agent]
+
+    def holders(self, digest):
+        return [each for each in self.running if digest in each.images]
+
+    async def resolve(self, request):
+        """As a source: the registry for a tag, the running nodes for a digest."""
+        if isinstance(request.reference, Digest):
+            if not self.holders(request.reference):
+                raise NotFoundError("nobody holds it")
+            return Descriptor("m/t", request.reference, 1)
+        if not self.up:
+            raise UnavailableError("the registry is down")
+        if request.reference != PUBLISHED or self.published is None:
+            raise RefusedError(404)
+        return Descriptor("m/t", self.published, 1)
+
+    async def step(self):
+        self.now += self.dice.choices([0, 0.3, 2, 90, 7200, 100_000], [6, 6, 6, 4, 2, 1])[0]
+        actions = {self.pull: 12, self.outage: 3, self.push: 3, self.delete: 1, self.invalidate: 1, self.load: 4}
+        actions |= {self.copy: 3, self.remove: 2, self.stop: 2, self.start: 4, self.lose: 1}
+        [action] = self.dice.choices(list(actions), list(actions.values()))
+        await action(self.dice.choice(self.running))
+        await self.settle()
+
+    async def settle(self):
+        for machine in [*self.running, *self.running]:
+            await machine.agent.settle()
+            await machine.shadow.settle()
+        self.witness()
+
+    async def outage(self, _):
+        self.up = not self.up
+
+    async def push(self, _):
+        earlier = list(filter(None, self.history))
+        rolls_back = earlier and self.dice.random() < 0.3
+        self.published = self.dice.choice(earlier) if rolls_back else self.build(*ARCHITECTURES)
+        self.archives += [(PUBLISHED, self.published)] * (self.dice.random() < 0.5)
+
+    async def delete(self, _):
+        self.published = None
+
+    async def invalidate(self, machine):
+        machine.agent.tags.invalidate(APP, PUBLISHED, machine.now())
+        self.history.append(None)
+        await self.settle()
+        self.witness(recall=len(self.history))
+
+    async def load(self, machine):
+        """Import a new archive, or an old one again."""
+        self.now += 3 * SKEW_S
+        suitable = [each for each in self.archives if machine.architecture in self.architectures[each[1]]]
+        if not suitable or self.dice.random() < 0.5:
+            suitable = [(self.dice.choice(TAGS), self.build(machine.architecture))]
+            self.archives += suitable
+        tag, digest = self.dice.choice(suitable)
+        machine.store(digest, tag, pulled=False)
+
+    async def copy(self, machine):
+        if images := [digest for each in self.running for digest in each.images]:
+            machine.store(self.dice.choice(images), pulled=True)
+
+    async def remove(self, machine):
+        if machine.images:
+            machine.remove(self.dice.choice(list(machine.images)))
+
+    async def stop(self, machine):
+        """Stop one agent, or restart all of them."""
+        everyone = self.running if len(self.running) == 1 or self.dice.random() < 0.3 else []
+        for each in everyone or [machine]:
+            each.agent = each.shadow = None
+        if self.dice.random() < 0.5:
+            machine.forget()
+        self.now += 4 * SKEW_S
+        for each in everyone:
+            each.start()
+
+    async def start(self, _):
+        self.now += 4 * SKEW_S
+        self.dice.choice([each for each in self.machines if not each.agent] or self.machines).start()
+
+    async def lose(self, machine):
+        number = self.machines.index(machine)
+        machine.forget()
+        self.now += 4 * SKEW_S
+        self.machines[number] = self.new_machine(number)
+
+    async def pull(self, machine):
+        tag, got, before = self.dice.choices(TAGS, [2, 1])[0], None, None
+        with suppress(SourceError):
+            before = await machine.shadow.resolve(tag)
+        with suppress(SourceError):
+            got = await machine.agent.resolve(tag)
+        if self.up and tag == PUBLISHED and self.published:
+            assert got == self.published
+            self.history.append(got)
+        elif self.mixed:
+            self.check_mixed(machine, tag, got, before)
+        elif self.up and not self.keeps:
+            assert got is None
+        else:
+            self.check(machine, tag, got)
+        if got:
+            self.now += 0 if self.up else 3 * SKEW_S
+            machine.store(got, tag, pulled=True)
+            await self.settle()
+        if got and self.up and tag == PUBLISHED and self.published:
+            self.witness(answer=len(self.history))
+
+    # The oracle. Events are known by their position in the history, from 1.
+
+    def witnessed(self, kind):
+        images = (held for each in self.running for held in each.images.values())
+        return max((held.witnessed.get((kind, PUBLISHED), 0) for held in images), default=0)
+
+    def witness(self, **events):
+        """Running nodes pass on what they know to those that hold an image that the tag pointed to."""
+        newest = {kind: events.get(kind) or self.witnessed(kind) for kind in ("answer", "recall")}
+        meant = self.history[newest["answer"] - 1] if newest["answer"] else None
+        for machine in (each for each in self.running if not (self.mixed and each.old)):
+            named = machine.names[PUBLISHED].digest if PUBLISHED in machine.names else None
+            for digest, held in machine.images.items():
+                if any(newest.values()) and (held.witnessed or digest in {meant, named}):
+                    held.witnessed = {(kind, PUBLISHED): event for kind, event in newest.items()}
+
+    def right_image(self, machine, tag):
+        """The image that the pull has to give if a running node holds it; None if the cluster need not know."""
+        answers = [number for number, each in enumerate(self.history, 1) if each] if tag == PUBLISHED else []
+        if answers:
+            return self.history[answers[-1] - 1] if self.witnessed("answer") == answers[-1] else None
+        names = [(name, each) for each in self.machines if (name := each.names.get(tag))]
+        names = [pair for pair in names if machine.architecture in self.architectures[pair[0].digest]]
+        name, namer = max(names, key=lambda pair: pair[0].at, default=(None, None))
+        has_rival = any(
+            digest != name.digest and held.arrival.at_ms >= name.at * 1000 and (tag, digest) in self.archives
+            for each in self.machines
+            for digest, held in each.images.items()
+            if name
+        )
+        return name.digest if name and namer.agent and not has_rival else None
+
+    def check(self, machine, tag, got):
+        assert got is None or machine.architecture in self.architectures[got], "an image for another platform"
+        if tag == PUBLISHED and (answer := self.witnessed("answer")):
+            assert got is None or got in self.history[answer - 1 :], "older than an answer that a running node knows"
+            self.checked["no older image"] += 1
+        if self.up and tag == PUBLISHED and None in self.history:
+            if not any(self.history[self.history.index(None) :]) or self.history[-1] is None:
+                recall = self.witnessed("recall")
+                assert got is None or not recall or any(self.history[recall:]), "a recalled image"
+                self.checked["recalled"] += bool(recall)
+            return
+        if (right := self.right_image(machine, tag)) and self.holders(right):
+            assert got == right
+            self.checked["deleted" if self.up else tag.name] += 1
+
+    def check_mixed(self, machine, tag, got, before):
+        """What gave the right image with the released agents still does.
+
+        With one exception. A released agent forgets the registry's answer when it restarts, and its image then looks
+        like an import. If no updated agent ran in between, an earlier answer still wins.
+        """
+        answers = list(filter(None, self.history)) if tag == PUBLISHED else []
+        notes = [line for each in self.machines for held in each.images.values() for line in held.notes]
+        if answers and any(line.startswith("Nregistry") for line in notes) and not self.right_image(machine, tag):
+            return
+        if before and before == (answers[-1] if answers else self.right_image(machine, tag)):
+            assert got == before
+            self.checked["as before"] += 1
+
+
+@pytest.mark.parametrize("mixed", [False, True], ids=["alone", "mixed"])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_tag_gives_the_right_image_or_nothing(seed, mixed, released, tmp_path):
+    assert await play(World(seed, tmp_path, released, mixed=mixed))
+
+
+async def test_the_released_agents_do_not_satisfy_the_oracle(released, tmp_path):
+    world = World(0, tmp_path, released, mixed=False)
+    for machine in world.machines:
+        machine.old = True
+        machine.start()
+    with pytest.raises(AssertionError):
+        await play(world)
+
+
+async def play(world):
+    """Returns how many pulls the oracle judged."""
+    for _ in range(STEPS):
+        await world.step()
+    world.index.check()
+    return world.checked.total()

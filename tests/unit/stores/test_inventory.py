@@ -1,0 +1,64 @@
+"""A store's inventory of an image says what is really there, whatever the manifests list."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from mirror.content.platforms import HERE
+from mirror.oci import Digest
+from mirror.stores.inventory import take_inventory
+
+OWN = dict(zip(("os", "architecture", "variant"), HERE.split("/"), strict=False))
+FOREIGN = {"os": "linux", "architecture": "mips"}
+
+
+class Blobs:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def add(self, document, *, present=True):
+        data = json.dumps(document).encode()
+        if present:
+            (self.directory / Digest.of(data).hex).write_bytes(data)
+        return {"digest": str(Digest.of(data))}
+
+    def image(self, platform, *, layer=True, present=True):
+        document = {"config": self.add(platform), "layers": [self.add([platform], present=layer)]}
+        return self.add(document, present=present) | {"platform": platform}
+
+    def inventory(self, root):
+        return take_inventory(Digest.parse(root["digest"]), lambda digest: self.directory / digest.hex)[:2]
+
+
+@pytest.fixture
+def blobs(tmp_path: Path) -> Blobs:
+    return Blobs(tmp_path)
+
+
+def test_an_image_has_the_platform_of_its_configuration_and_needs_its_layers(blobs: Blobs) -> None:
+    assert blobs.inventory(blobs.image(FOREIGN)) == (("linux/mips",), True)
+    assert blobs.inventory(blobs.image(OWN, layer=False)) == ((HERE,), False)
+
+
+def test_an_index_counts_only_for_the_platforms_whose_images_are_there(blobs: Blobs) -> None:
+    attestation = blobs.image({"os": "unknown", "architecture": "unknown"})
+    entries = [blobs.image(OWN, present=False), blobs.image(FOREIGN), attestation]
+    assert blobs.inventory(blobs.add({"manifests": entries})) == (("linux/mips",), True)
+
+
+def test_an_index_is_incomplete_without_the_layers_for_this_machine(blobs: Blobs) -> None:
+    entries = [blobs.image(OWN, layer=False), blobs.image(FOREIGN)]
+    assert blobs.inventory(blobs.add({"manifests": entries})) == (("linux/mips",), False)
+
+
+def test_an_artifact_runs_anywhere_and_a_layer_with_a_url_need_not_be_there(blobs: Blobs) -> None:
+    layer = blobs.add("elsewhere", present=False) | {"urls": ["https://layers.test/1"]}
+    assert blobs.inventory(blobs.add({"config": blobs.add({}), "layers": [layer]})) == ((), True)
+
+
+@pytest.mark.parametrize("architecture", ["a b", "a,b", "\n", "å", "x" * 999])
+def test_a_platform_that_cannot_be_published_runs_nowhere(blobs: Blobs, architecture: str) -> None:
+    assert blobs.inventory(blobs.image({"architecture": architecture}))[0] == ("unknown/unknown",)
