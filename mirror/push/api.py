@@ -187,9 +187,13 @@ class PushApi:
     def _issue_token(self, http: Request, password: str) -> Response:
         if http.method != "GET":  # OAuth 2; clients fall back to GET
             raise PushError(404, "UNSUPPORTED", "request a token with GET")
-        if password and not self._tokens.accepts(password):
+        # Docker sends its Docker Hub login to a mirror's token endpoint, and that must not fail a pull.
+        scopes = http.query_params.getlist("scope")
+        only_pulls = bool(scopes) and all(scope.endswith(":pull") for scope in scopes)
+        is_valid = self._tokens.accepts(password)
+        if password and not (is_valid or only_pulls):
             raise _unauthorized(http, password)
-        return JSONResponse({"token": password or ANONYMOUS, "expires_in": 3600})
+        return JSONResponse({"token": password if is_valid else ANONYMOUS, "expires_in": 3600})
 
     def _repository(self, path: str, registry: str | None) -> Repository:
         first, _, rest = path.partition("/")
@@ -237,10 +241,11 @@ class PushApi:
         return await self._receive(http, key, last=http.method == "PUT")
 
     async def _receive(self, http: Request, key: str, *, last: bool) -> Response:
-        async with self._writing(key) as session:
+        body = _body(http)
+        async with self._writing(key, body) as session:
             digest = Digest.parse(http.query_params.get("digest", "")) if last else None
             self._directory.require(int(http.headers.get("content-length", 0)))
-            await session.upload.append(_body(http))
+            await session.upload.append(body)
             if digest is None:
                 return Response(status_code=202, headers=self._progress(key))
             await session.upload.commit(digest)
@@ -249,14 +254,17 @@ class PushApi:
         return _created(session.repository, "blobs", digest)
 
     @asynccontextmanager
-    async def _writing(self, key: str) -> AsyncGenerator[_Session]:
+    async def _writing(self, key: str, body: AsyncGenerator[bytes]) -> AsyncGenerator[_Session]:
         """Use a session for one request. A request that fails ends the upload."""
         session = self._sessions[key]
         session.idle_since = None
         try:
             yield session
-        except BaseException:
+        except BaseException as error:
             await self._sessions.pop(key).upload.abort()
+            if isinstance(error, NoSpaceError):  # a client that is still sending would see only a broken connection
+                async for _ in body:
+                    pass
             raise
         session.idle_since = time.monotonic()
 

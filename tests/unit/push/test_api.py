@@ -9,6 +9,8 @@ import logging
 import random
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 from aiohttp import web
@@ -88,6 +90,8 @@ async def test_a_login_is_checked_and_a_client_without_one_still_pulls(agent):
     assert challenge == f'Bearer realm="{agent.url}/-/token",service="skvaller"'
     assert (await agent.send("GET", "/-/token", headers=basic("wrong"))).status == 401
     assert json.loads((await agent.send("GET", "/-/token", headers=basic(agent.token))).body)["token"] == agent.token
+    other_login = await agent.send("GET", "/-/token?scope=repository:library/app:pull", headers=basic("for Docker Hub"))
+    assert json.loads(other_login.body)["token"] == ANONYMOUS
     anonymous = json.loads((await agent.send("GET", "/-/token", token="")).body)["token"]
     await agent.push("v1", LAYER)
     for path in ("/v2/", f"{APP}/manifests/v1", "/v2/app/manifests/v1?ns=skvaller.internal"):
@@ -196,11 +200,13 @@ async def test_a_full_node_refuses_and_drops_no_image_but_frees_replaced_layers(
         refusal = await agent.send("POST", f"{APP}/blobs/uploads/?size={len(LAYER)}")
         assert (refusal.status, "push_bytes_max" in refusal.error) == (413, True)
 
-        async def unannounced():
-            yield LAYER
+        def send_all_before_reading(location):
+            with closing(HTTPConnection("127.0.0.1", agent.settings.client_port, timeout=60)) as connection:
+                connection.request("PATCH", location, iter([LAYER] * 100), {"Authorization": f"Bearer {agent.token}"})
+                return connection.getresponse().read()
 
         location = (await agent.send("POST", f"{APP}/blobs/uploads/")).headers["Location"]
-        assert (await agent.send("PATCH", location, unannounced())).status == 413
+        assert b"push_bytes_max" in await asyncio.to_thread(send_all_before_reading, location)
         assert len(await agent.images()) == 2
         assert agent.metric("pushes_total", result="full") == 2
         await agent.send("DELETE", f"{APP}/manifests/v2")
