@@ -635,6 +635,7 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         sources.peers.paths.closed,
         cluster.cluster_tags,
         cluster.count_copies,
+        is_pushed=lambda registry: sources.push is not None and registry in sources.push.registries,
     )
 
     def rules() -> list[dict[str, Any]]:

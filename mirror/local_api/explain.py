@@ -137,6 +137,8 @@ class Explainer:
     knowledge: Knowledge | None = None
     """All facts about a tag. Without them only its last known digest is reported."""
     copies: Callable[[Digest], int] = field(default=lambda _: 0)
+    is_pushed: Callable[[str], bool] = field(default=lambda _: False)
+    """Whether the cluster itself is this registry. `upstream` then stands for the nodes that hold its images."""
 
     async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
         """Explain an image, or a blob by its digest. Raises `SourceError` when nobody says what its tag means."""
@@ -161,7 +163,8 @@ class Explainer:
             descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
         except SourceError as error:
             return self._meaning_in_cluster(repository, reference, error)
-        return descriptor.digest, "the registry says so now"
+        is_pushed = self.is_pushed(repository.registry)
+        return descriptor.digest, "it is the newest push to the cluster" if is_pushed else "the registry says so now"
 
     def _meaning_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
         digest = self.cluster.last_known(repository, tag)
@@ -196,7 +199,10 @@ class Explainer:
             kind = Kind.MANIFEST if part.role in {"index", "manifest"} else Kind.BLOB
             request = Request(repository, kind, Digest.parse(part.digest), accept=ACCEPT)
             await self._decide(part, request)
-            if not (mirrored and self.policy().mirrors(repository, request.digest)):
+            if self.is_pushed(repository.registry):
+                if part.source == "upstream":
+                    part.why = "it comes from the nodes that hold the pushed image; see `skvaller images`"
+            elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the rules for registries leave it to the registry itself"
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
                 for child in await self._look_into(part, request):

@@ -52,7 +52,7 @@ class PushService:
             (node.add if is_here else node.remove)(object_key(digest, kind))
 
         self._settings = settings
-        registries = Registries(settings.push_registries)
+        self.registries = registries = Registries(settings.push_registries)
         self._directory = directory = Directory(settings.push_dir, settings.push_bytes_max, time.monotonic, changed)
         self._replicator = Replicator(node, tags, directory, peers)
         self._images = PushedImages(registries, self._replicator, directory, peers)
@@ -96,7 +96,7 @@ class PushService:
         """The local API's list of pushed images."""
         await self._replicator.joined.wait()
         space = {"bytes": self._directory.bytes, "bytes_max": self._directory.bytes_max}
-        view = {"registries": self._images.registries.patterns, "images": self._names.view(), "now": time.time()}
+        view = {"registries": self.registries.patterns, "images": self._names.view(), "now": time.time()}
         return view | space
 
     def _under_replicated(self) -> int:

@@ -107,7 +107,8 @@ async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, regis
                 assert (await agent.send("GET", f"/v2/{name}/app/{path}")).status == 404
             assert json.loads((await agent.send("GET", f"/v2/{name}/app/tags/list")).body)["tags"] == ["v1"]
             explained = await agent.send("GET", f"/-/api/explain?image={name}/app:v1")
-            assert str(Digest.of(LAYER)) in explained.body.decode()
+            for text in (str(Digest.of(LAYER)), "the newest push", "nodes that hold the pushed image"):
+                assert text in explained.body.decode()
         assert registry.requests == []
         assert "push_registries" in (await agent.push("v1", LAYER, repository="/v2/real.test/app")).error
         assert (await agent.send("GET", f"/v2/real.test/app/blobs/{Digest.of(PRIVATE)}")).body == PRIVATE
