@@ -95,7 +95,6 @@ async def update(
             await node.pull(old.name, auth=auth)
             running.append((made, await create_container(node, made, old.name)))
         await start_agents(nodes, registry, extra=("--prefetch-rollouts", str(follow)))
-        await asyncio.to_thread(os.sync)
         registry.forget()
         seconds = []
         for node, (made, container) in zip(nodes, running, strict=True):
@@ -175,7 +174,7 @@ def libraries(paths: Iterable[Path]) -> list[Path]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=4)
-    parser.add_argument("--pause", type=float, default=15.0, help="seconds between a pod's start and the next pull")
+    parser.add_argument("--pause", type=float, default=20.0, help="seconds between a pod's start and the next pull")
     parser.add_argument("--packages", nargs="+", default=PACKAGES, help="from PyPI; the first two are imported")
     parser.add_argument("--containerd", help="trixie, forky or newest [the one on PATH]")
     arguments = parser.parse_args()

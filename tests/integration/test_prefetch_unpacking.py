@@ -23,7 +23,7 @@ from mirror.prefetch.staging import RuntimeStager
 from mirror.prefetch.wish import Source, Wish
 from mirror.stores.containerd import client
 from tests.integration.agents import eventually
-from tests.integration.test_prefetch import WITHIN_S, has, leases
+from tests.integration.test_prefetch import WITHIN_S, has, leases, staged
 from tests.lab.images import HERE, build
 from tests.lab.process import run
 from tests.unit.prefetch.test_worker import Scene
@@ -138,6 +138,15 @@ async def test_only_the_variant_that_containerd_uses_is_fetched(lab: Lab) -> Non
     await puller_of(node, registry).pull("registry.test/lib/app:v1", None)
     assert await has(node, "registry.test/lib/app:v1")
     assert MEGABYTE < registry.bytes_sent() < 1.1 * MEGABYTE
+
+    def name_no_platform(index, _read, _put):
+        entry = index["manifests"][-1]
+        return index | {"manifests": [{key: entry[key] for key in ("mediaType", "digest", "size")}]}
+
+    digest = rewrite(layout, name_no_platform)
+    await registry.push(layout, "v1", "lib/app:v2")
+    await stager_of(node, registry).pull(f"registry.test/lib/app@{digest}", None)
+    assert await staged(node) == [f"registry.test/lib/app@{digest}"]
 
 
 async def test_a_snapshotter_that_is_only_installed_changes_nothing(lab: Lab) -> None:
