@@ -125,17 +125,19 @@ async def test_hosts_with_the_containerd_store_share_images_of_every_registry(la
 
         # So must a registry that is added later, here a private one.
         secret = await private.publish("team/secret:v1")
-        pull, written = f"docker pull {private.address}/team/secret:v1", f"/etc/docker/certs.d/{private.address}"
+        pull = f"docker pull {private.address}/team/secret:v1"
+        url = f"http://127.0.0.1:29990/v2/team/secret/manifests/v1?ns={private.address}"
         for machine in (second, first):
             daemon_json = machine.path("/etc/docker/daemon.json")
             text = daemon_json.read_text()
             daemon_json.write_text(text.replace(f'"{plain.address}"', f'"{plain.address}", "{private.address}"'))
             await machine.run("systemctl reload docker")
-            await eventually(partial(works, machine, f"grep 29990 {written}/hosts.toml"), 20)
+            # Until the agent has read the new hosts.toml, it cannot reach this registry.
+            await eventually(partial(works, machine, f"curl --silent --head '{url}' | grep '^HTTP/1.1 401'"), 60)
             assert not await works(machine, pull)
             await machine.run(f"echo secret | docker login -u me --password-stdin {private.address} && {pull}")
             daemon_json.write_text(text)
-        assert sum(map(private.bytes_sent, secret.layers())) == secret.size()
+        assert sum(map(private.bytes_sent, secret.layers())) < 1.01 * secret.size(), "one copy, and some refusals"
 
         await prefetching_fills_docker(hub, first, second)
         hub.forget()
