@@ -57,9 +57,13 @@ def dockerd_arguments() -> list[str] | None:
     with suppress(FileTextError, OSError):
         pid_file = Path(str(parse_daemon_json(read(DAEMON_JSON)).get("pidfile") or PID_FILE))
     try:
-        words = Path(f"/proc/{int(pid_file.read_bytes())}/cmdline").read_text(errors="replace").split("\0")
+        process = Path(f"/proc/{int(pid_file.read_bytes())}")
+        words = (process / "cmdline").read_text(errors="replace").split("\0")
     except (OSError, ValueError):
         return None
+    with suppress(OSError):  # it takes more privileges than the agent has
+        if not (process / "ns/net").samefile("/proc/self/ns/net"):
+            return None  # that Docker has another loopback interface, and cannot reach this agent
     return words[1:] if "dockerd" in words[0] else None
 
 
