@@ -173,7 +173,7 @@ def _check_sharing(machine: Machine, engine: Engine, agent: Agent) -> Iterator[F
                 "docker",
                 Level.WARNING,
                 f"The agent keeps images in {agent['layout_dir']}, although it could share Docker's.",
-                "Each image is on this disk twice, and images that Docker built or loaded are not shared.",
+                "Each image is stored twice, and images that Docker built or loaded are not shared.",
                 "Remove store, layout_dir and layout_bytes_max from the settings, and run `skvaller install`.",
             )
         else:

@@ -79,5 +79,5 @@ async def test_an_agent_tells_its_store_at_the_start_and_the_doctor_finds_a_seco
     await agent.start()
     assert f"images are in {node.directory}/layout, since layout_dir is set" in agent.process.log()
     assert json.loads(await agent.command("status", "--json"))["store"] == "oci-layout"
-    with pytest.raises(CommandError, match="image is [a-z ]+ twice"):
+    with pytest.raises(CommandError, match="Each image is stored twice"):
         await agent.command("doctor")
