@@ -35,7 +35,7 @@ ASKED_S_MAX: Final = 15.0
 TAGS_MAX: Final = 10_000
 """Tags on one page, whatever the client asks for: 1.3 MB at most."""
 
-WARNING: Final = "the registry does not answer; this is what this node knows, and need not be all"
+WARNING: Final = "the registry does not answer; this list comes from the cluster and may be incomplete"
 
 
 class KnownTags(Protocol):
@@ -88,7 +88,7 @@ class KnownLists:
         listing = self._tags(request) if request.subject is None else await self._referrers(request, request.subject)
         if listing is None:
             raise failure
-        log.warning("what is listed of %s is what this node knows: %s", request.repository, failure)
+        log.warning("serving a list for %s from what the cluster knows: %s", request.repository, failure)
         return listing
 
     def _tags(self, request: ListingRequest) -> Listing | None:

@@ -147,7 +147,7 @@ class Tags:
             last = self._knowledge.known(repository, tag, self._clock()).last
             if last is None or not self._authorization.admits_unasked(*client, error):
                 raise
-            log.warning("%s:%s is the cluster's last known: %s", repository, tag, error)
+            log.warning("serving the last known image of %s:%s: %s", repository, tag, error)
             return await self._describe(request, last)
         except RefusedError as refusal:
             known = self._knowledge.known(repository, tag, self._clock())

@@ -214,8 +214,8 @@ class Cluster:
         self._node.counters.refused_keys += max(0, self._left_out - before)
         if self._left_out and not before:
             log.warning(
-                "the store has %d objects more than the index has room for: other nodes do not learn of the oldest, "
-                "but of all tags and their manifests",
+                "the store exceeds the index limit by %d objects: the oldest are not advertised, "
+                "but all tags and their manifests are",
                 self._left_out,
             )
 
@@ -235,7 +235,7 @@ def _target(member: Member) -> Target:
 def _holder(member: Member, address: str, *, suspect: bool) -> Holder | None:
     port = member.attributes.get(PEER_PORT, "")
     if not (port.isascii() and port.isdecimal()):
-        log.warning("member %s names no peer port, so it is not asked for content: is it an agent?", member.name)
+        log.warning("member %s has no peer port, so nothing is downloaded from it: is it an agent?", member.name)
         return None
     host = f"[{address}]" if ":" in address else address
     scheme = "https" if member.attributes.get(PEER_TLS) else "http"

@@ -158,7 +158,7 @@ class Explainer:
 
     async def _meaning(self, repository: Repository, reference: Reference) -> tuple[Digest, str]:
         if isinstance(reference, Digest):
-            return reference, "the name says so itself"
+            return reference, "the name contains the digest"
         try:
             descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
         except SourceError as error:
@@ -203,7 +203,7 @@ class Explainer:
                 if part.source == "upstream":
                     part.why = "it comes from the nodes that hold the pushed image; see `skvaller images`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
-                part.source, part.why = "aside", "the rules for registries leave it to the registry itself"
+                part.source, part.why = "aside", "the registry rules exclude it from mirroring"
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
                 for child in await self._look_into(part, request):
                     if (digest := Digest.parse(child.digest)) not in seen:
@@ -222,7 +222,7 @@ class Explainer:
             part.error = f"it cannot be read: {without_answer(error)}"
             return []
         except ValueError as error:
-            part.error = f"it is no manifest that can be read: {error}"
+            part.error = f"it is not a valid manifest: {error}"
             return []
         if any(child.role == "manifest" for child in children):
             part.role = "index"
@@ -238,7 +238,7 @@ class Explainer:
         part.holders = len(holders)
         part.candidates = [self._candidate(holder) for holder in asked[:CANDIDATES_SHOWN_MAX]]
         part.candidates += [
-            self._candidate(holder, "not asked: it may have given wrong bytes")
+            self._candidate(holder, "not asked: it may have served wrong bytes")
             for holder in doubted[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
         ]
         part.candidates += [
@@ -250,7 +250,7 @@ class Explainer:
         if await _has(self.store, request):
             part.source, part.why = "store", "this node has it"
         elif await _has(self.in_flight, request):
-            part.source, part.why = "transfer", "it is on its way to this node already"
+            part.source, part.why = "transfer", "this node is already downloading it"
         elif asked:
             part.source, part.why = "peer", _reason(part.candidates[0], len(asked))
         elif trusted:
@@ -305,7 +305,7 @@ async def _has(source: Source, request: Request) -> bool:
 
 def _reason(first: Candidate, count: int) -> str:
     if first.remark:
-        return "there is something against every node that holds it, and they are asked before upstream nonetheless"
+        return "every node that holds it has a problem, but nodes are still tried before the registry"
     place = "in this node's zone" if first.near else "in another zone"
     if count == 1:
         return f"the only node that holds it, {place}"

@@ -16,6 +16,8 @@ from mirror.errors import NotFoundError
 from mirror.oci import Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore
+from mirror.stores.containerd.client import Containerd
+from tests.integration.agents import eventually
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -262,3 +264,26 @@ async def test_a_layer_that_was_cut_off_before_the_agent_began_is_not_given(lab:
         content = await watcher.store.open(Request(APP, Kind.BLOB, whole))
         await content.body.aclose()
         await watcher.until(lambda: watcher.content == image.objects() - {spoilt}, 10)
+
+
+async def test_an_event_costs_one_record_and_no_listing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = await lab.add_registry()
+    image = await registry.publish("lib/app:v1", layer_bytes=[1_000])
+    (node,) = await lab.add_nodes(1)
+    await node.pull(image.name, via="ctr")
+    listings, images = [], Containerd.images
+
+    async def counted(containerd: Containerd, namespace: str) -> object:
+        listings.append(namespace)
+        return await images(containerd, namespace)
+
+    async def is_subscribed() -> bool:
+        return len(listings) == 2
+
+    monkeypatch.setattr(Containerd, "images", counted)
+    async with watching(node) as watcher:
+        await eventually(is_subscribed, 30)
+        await node.ctr("images", "tag", image.name, f"{APP}:v2")
+        await node.ctr("images", "remove", image.name)
+        await watcher.until(lambda: watcher.tags == {(APP, Tag("v2")): image.root.digest}, 30)
+    assert len(listings) == 2

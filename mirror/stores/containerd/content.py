@@ -217,7 +217,7 @@ class ContentDirectory:
         except OSError:
             return  # it is gone, which is told anyway
         _log.warning(
-            "containerd's file of %s is not whole, so this node gives it to nobody: %s. Remove it with "
+            "containerd's file of %s is damaged, so this node does not serve it: %s. Remove it with "
             "`ctr --namespace k8s.io content rm %s`, and pull its image again",
             digest,
             reason,

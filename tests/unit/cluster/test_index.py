@@ -110,7 +110,7 @@ async def test_a_store_with_more_than_fits_tells_its_tags_and_counts_what_is_lef
     await cluster(node).advertise(OneListing(*listing))  # type: ignore[arg-type]
     assert node.keys == {stored(digests[0], 5), *(content_key(digests[number]) for number in (0, 4, 5))}
     assert node.counters.refused_keys == 3
-    assert "3 objects more than the index has room for" in caplog.text
+    assert "exceeds the index limit by 3 objects" in caplog.text
 
 
 async def test_a_tag_that_moved_is_one_element(node: FakeNode) -> None:

@@ -284,7 +284,7 @@ async def test_a_manifest_that_makes_no_sense_is_told_and_no_crash(data: bytes) 
     world.store.objects[Digest.of(data)] = data
     explanation = await world.explainer.explain(REPOSITORY, Digest.of(data))
     assert len(explanation.parts) == 1
-    assert ("no manifest that can be read" in explanation.parts[0].error) == (not data.startswith(b"{"))
+    assert ("not a valid manifest" in explanation.parts[0].error) == (not data.startswith(b"{"))
 
 
 async def test_what_makes_no_sense_hides_nothing_else_and_blobs_are_told_too() -> None:

@@ -236,6 +236,17 @@ async def test_content_and_tags_survive_a_restart(tmp_path: Path) -> None:
     assert await read(OciLayout(tmp_path, 1000), tagged) == manifest()
 
 
+async def test_notes_survive_a_restart_and_go_with_their_image(tmp_path: Path) -> None:
+    image, absent = Digest.of(manifest()), Digest.of(b"absent")
+    store = OciLayout(tmp_path, len(manifest()))
+    await keep(store, manifest())
+    assert list(await store.write_notes({image: ["one", "two"], absent: ["three"]})) == [image]
+    assert await OciLayout(tmp_path, 1000).read_notes() == {image: ["one", "two"]}
+    await keep(store, b"takes its place")
+    await store.write_notes({})
+    assert await OciLayout(tmp_path, 1000).read_notes() == {}
+
+
 # Ingesting
 
 
