@@ -165,8 +165,8 @@ class Settings:
     pieces: bool = option(
         read_flag,
         "Whether nodes exchange a layer in pieces. They do so in a zone of more than 32 nodes, for a layer of 16 MB "
-        "or more that fits in the spool and that more than four nodes pull at once. Without pieces, this node "
-        "downloads each layer from one peer at a time, and rollouts in such a zone take longer.",
+        "or more that fits in half of the free spool and that more than four nodes pull at once. Without pieces, "
+        "this node downloads each layer from one peer at a time, and rollouts in such a zone take longer.",
         default=True,
     )
     upload_rate: int = option(
