@@ -153,14 +153,15 @@ class Claims:
 
     async def look(self, member: str, look: Look) -> bool | None:
         """Whether a member that gives an object to this one is too slow; None when it does not say."""
-        if look.rate and self._health.is_lagging(asyncio.get_running_loop().time()):
+        is_lagging = self._health.is_lagging(asyncio.get_running_loop().time())
+        if is_lagging and look.rate:
             return False
         try:
             # One that still sends is alive, and its answer waits in the same queues as its bytes.
             seen = await self._ask(member, look, self._timing.busy_answer_s if look.rate else self._timing.answer_s)
         except (UnansweredError, ValueError):
             return None
-        return seen.slow if isinstance(seen, Seen) else None
+        return seen.slow and not is_lagging if isinstance(seen, Seen) else None
 
     def hold(self, scope: Scope, object_name: str, offset: int) -> Lease:
         """A lease that was just granted, renewed from now on."""

@@ -17,7 +17,7 @@ from mirror.cluster.protection import Protection
 from mirror.content.http_response import OPENED, read_head, read_length, read_media_type
 from mirror.content.source import Content, MemoryBody, ObservedBody, read_all, read_chunks
 from mirror.content.trace import What
-from mirror.content.verification import open_verified
+from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, open_verified
 from mirror.errors import (
     CorruptError,
     FullError,
@@ -80,6 +80,10 @@ HOPS_S: Final = 1.5
 """When whoever was told to come again looks whom else to ask: another may lead by now."""
 HOPS_S_MAX: Final = 10.0
 """The same for whoever was told nothing: the others may have it."""
+
+LAGGING_WAIT_S: Final = 30.0
+"""A lagging agent adds this to the wait that it reports for a small blob, which earns it an upload slot beyond the
+usual ones. Each further hop would cost it seconds, and the upload costs the peer little more than a refusal."""
 
 PART_BYTES_MAX: Final = 128 * 1024
 """The answer of a member that is asked for its part in a herd: some hundred names at most."""
@@ -239,7 +243,7 @@ class Peers:
                 goes_on = bool(candidates and tries) and clock() - began <= (HOPS_S if soon else HOPS_S_MAX)
                 if not (goes_on or race.running):
                     break
-                may_hedge = hedges and goes_on and not soon
+                may_hedge = hedges and goes_on and not soon and not self._is_lagging()
                 answered = await race.next(may_hedge=may_hedge) if race.running else None
                 if answered is None:
                     if race.running:
@@ -276,6 +280,9 @@ class Peers:
                     search.lost.add(holder.target.name)
                     request.missed.add(holder.target.name)
         raise soon or failure or self._nobody(request, holders)
+
+    def _is_lagging(self) -> bool:
+        return self.paths.health.is_lagging(asyncio.get_running_loop().time())
 
     def _candidates(self, holders: Sequence[Holder]) -> list[Holder]:
         """Whom to ask of these, in this order."""
@@ -376,6 +383,8 @@ class Peers:
             headers[PROTECTION_HEADER] = str(protection)
         if byte_range:
             headers["Range"] = byte_range
+        if self._is_lagging() and request.size is not None and request.size <= VERIFY_FIRST_BYTES_MAX:
+            waited_s += LAGGING_WAIT_S
         headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
         headers |= {TAKES_PIECES_HEADER: "1"} if request.gaps is not None else {}
 

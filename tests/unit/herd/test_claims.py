@@ -397,6 +397,7 @@ def test_a_starved_agent_leaves_no_uploader_that_still_sends():
         starve(0.1)
         await claims.claim(CLAIM)
         assert await claims.look("bob", trickle) is False
+        assert await claims.look("bob", replace(trickle, rate=0.0)) is False, "it answers, and may be hashing the blob"
         town.gone.add("bob")
         assert await claims.look("bob", replace(trickle, rate=0.0)) is None
         await claims.aclose()

@@ -342,3 +342,23 @@ async def test_where_something_is_protected_members_that_do_not_keep_to_that_are
         async with Peers(Listed([old]), MAC, ranking, "me") as peers:
             await (await peers.open(other)).body.aclose()
     assert [heard.headers.get("skvaller-protection") for heard in server.heard] == ["registry.test", None]
+
+
+@pytest.mark.parametrize(("size", "waited"), [(len(DATA), "30"), (10**9, None)], ids=["small", "large"])
+async def test_a_lagging_agent_asks_for_an_extra_slot_only_for_a_small_blob(size, waited) -> None:
+    async with scripted(BUSY) as server, peers_at(server.url) as peers:
+        peers.paths.health.lagged(5.0, asyncio.get_running_loop().time())
+        with pytest.raises(UnavailableError):
+            await peers.open(replace(BLOB, size=size))
+    assert server.heard[0].headers.get(WAITED_HEADER.lower()) == waited
+
+
+async def test_a_lagging_agent_does_not_hedge() -> None:
+    async def late(heard: Heard, writer: asyncio.StreamWriter) -> None:
+        await asyncio.sleep(hedging.HEDGE_S_MAX + 0.2)
+        await GOOD(heard, writer)
+
+    async with scripted(late) as first, scripted(GOOD) as second, peers_at(first.url, second.url) as peers:
+        peers.paths.health.lagged(5.0, asyncio.get_running_loop().time())
+        assert (await peers.open(BLOB)).holder == "peer-0"
+    assert not second.heard
