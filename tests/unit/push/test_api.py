@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 
 from gossip import ClusterSecret
 from mirror.oci import Digest
-from mirror.push import api, directory, service
+from mirror.push import api, directory, names, replicator, service
 from mirror.push.token import ANONYMOUS, PushTokens
 from mirror.server import request_limits
 from mirror.settings.settings import SettingsError, load
@@ -99,8 +99,8 @@ async def test_a_login_is_checked_and_a_client_without_one_still_pulls(agent):
 
 
 async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, registry):
-    names = " ".join(f"{name}={registry.location}" for name in ("real.test", "skvaller.internal", "vendor.test"))
-    async with agents(tmp_path, registries=names, push_registries="vendor.*") as (agent,):
+    places = " ".join(f"{name}={registry.location}" for name in ("real.test", "skvaller.internal", "vendor.test"))
+    async with agents(tmp_path, registries=places, push_registries="vendor.*") as (agent,):
         for name in ("skvaller.internal", "vendor.test"):
             assert (await agent.push("v1", LAYER, repository=f"/v2/{name}/app")).status == 201
             for path in ("manifests/v2", f"blobs/{Digest.of(PRIVATE)}"):
@@ -276,3 +276,21 @@ async def test_bad_requests_get_the_error_of_the_specification(agent):
     ]:
         assert (await agent.send(method, path, body)).error.startswith(code), path
     assert (await agent.send("GET", f"{APP}/manifests/v1")).body == manifest(LAYER)
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value", "advice"),
+    [
+        (names, "IMAGES_MAX", 1, "1 pushed images, which is the limit"),
+        (directory, "BLOBS_MAX", 3, "3 pushed blobs, which is the limit"),
+        (replicator, "OBJECTS_MAX", 2, "more than 2 manifests and blobs"),
+        (api, "UPLOADS_MAX", 0, "unfinished uploads"),
+    ],
+    ids=["images", "blobs", "objects", "uploads"],
+)
+async def test_a_limit_is_named_and_an_image_can_still_be_removed(agent, monkeypatch, module, limit, value, advice):
+    await agent.push("v1", LAYER)
+    monkeypatch.setattr(module, limit, value)
+    assert advice in (await agent.push("v2", b"other")).error
+    assert list(await agent.images()) == ["skvaller.internal/app:v1"]
+    assert (await agent.send("DELETE", f"{APP}/manifests/v1")).status == 202
