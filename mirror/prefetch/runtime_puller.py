@@ -214,7 +214,8 @@ def reason(text: str, *, has_login: bool) -> str:
 async def _record(unpacker: Unpacker, name: str, stored: StoredImage) -> None:
     """Create the record of an unpacked image, with the references that keep its parts from garbage collection."""
     for index, manifest in pairwise(stored.manifests):
-        await unpacker.refer(index.digest, {"content.m.0": str(manifest.digest)})
+        # Not containerd's own key, which numbers the entries: that could replace the reference to another platform.
+        await unpacker.refer(index.digest, {f"content.m.skvaller.{manifest.digest.hex[:12]}": str(manifest.digest)})
     parts = {f"content.l.{number}": str(each.digest) for number, each in enumerate(stored.listed[1:])}
     await unpacker.refer(stored.manifests[-1].digest, {"content.config": str(stored.listed[0].digest), **parts})
     root = stored.manifests[0]
