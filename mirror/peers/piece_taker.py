@@ -1,10 +1,9 @@
-"""Takes objects in pieces from all members that take part, by the rules of `mirror.swarm`.
+"""Downloads blobs in pieces from all members that take part, by the rules of `mirror.swarm`.
 
-To whoever looks for a source this is the peers. What few want comes as a stream from one of them, which costs less.
-Where all that could give one are full, or when others ask this node for pieces of what a stream brings it, the rest
-comes in pieces, from all that take part. They go into the file of the one who asked (`Request.gaps`), for as long as
-that wants it. A body that ends early (the member is gone through whom it came here, nothing comes) does not end that:
-while its reader looks for another source, pieces go on coming.
+The herd sees this as the peers, and `PieceTaker.open_from` chooses between a stream and pieces. A blob that few nodes
+want comes as a stream from one peer, which costs less. The rest comes in pieces once all peers that could stream it are
+full, or other nodes ask this one for pieces. Pieces go straight into the transfer's file (`Request.gaps`). They keep
+coming after the body has ended early, while the resume loop looks for another source.
 """
 
 from __future__ import annotations
@@ -134,7 +133,7 @@ class PieceTaker:
             if not crowded_out:
                 search.barren.add(each.entry)
             if not crowded_out or search.waited_s < CROWDED_OUT_S:
-                raise NotYetError("nobody has anything of it yet") from None
+                raise NotYetError("no node has a piece of it yet") from None
         if body.failure:
             self._objects.pop(gaps, None)
             return await self._peers.open_from(holders, replace(request, gaps=None), search)
@@ -237,6 +236,7 @@ class PieceTaker:
         now = asyncio.get_running_loop().time()
         for gaps, each in list(self._objects.items()):
             silence_s = DOUBTED_SILENCE_S if self._peers.paths.is_dead(each.doubted) else SILENCE_S
+            silence_s += self._peers.paths.health.allowance_s(now)
             if gaps.closed or gaps.in_order or gaps.pieces.whole:
                 del self._objects[gaps]
             elif now - each.came_at > silence_s and each.body is not None and not each.body.failure:
@@ -249,7 +249,7 @@ class PieceTaker:
         self._tasks.discard(task)
         self._stir()
         if not task.cancelled() and (error := task.exception()):
-            log.error("a piece could not be taken", exc_info=error)
+            log.error("a piece could not be downloaded", exc_info=error)
 
     async def _take(
         self, name: str, taker: Taker, objects: Sequence[tuple[_Object, Wanted]], answered: asyncio.Event
@@ -261,7 +261,7 @@ class PieceTaker:
         objects = [each for each in objects if self._index.may_give(name, each[0].request.digest)]
         try:
             if not objects:
-                raise NotFoundError(f"{name} is gone, or gave wrong bytes")
+                raise NotFoundError(f"{name} is gone, or sent wrong bytes")
             answer = await self._ask(name, objects)
             taker.answered(clock() - asked_at)
             named = read_names(answer.headers.get(ALTERNATIVES_HEADER), ALTERNATIVES_MAX)
@@ -367,7 +367,7 @@ class PieceTaker:
         def look() -> None:
             nonlocal timer
             now = loop.time()
-            if (due_at := self._pace.overdue_at(arrival, now)) > now:
+            if (due_at := self._pace.overdue_at(arrival, now) + self._peers.paths.health.allowance_s(now)) > now:
                 timer = loop.call_at(due_at, look)
             else:
                 deadline.reschedule(now)
@@ -443,14 +443,14 @@ def _read_gift(answer: PeerResponse, objects: Sequence[tuple[_Object, Wanted]]) 
         last, _, size = rest.partition("/")
         positions = range(int(first), int(last) + 1)
     except (ValueError, IndexError):
-        raise UnavailableError("it gave a piece of nothing that was asked for") from None
+        raise UnavailableError("the peer sent a piece that was not requested") from None
     pieces = each.gaps.pieces
     piece = positions.start // pieces.piece_bytes
     end = min((piece + 1) * pieces.piece_bytes, pieces.size)
     if size != str(pieces.size) or positions.stop != end or len(positions) != answer.length or not positions:
-        raise UnavailableError("it gave no piece")
+        raise UnavailableError("the peer's response is not a piece")
     if positions.start % pieces.piece_bytes != wanted.begun.get(piece, 0):
-        raise UnavailableError("it gave another part of a piece than was asked for")
+        raise UnavailableError("the peer sent the wrong part of a piece")
     return each, positions
 
 

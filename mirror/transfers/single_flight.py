@@ -1,7 +1,7 @@
-"""Each object is fetched once at a time: the first request opens its source, the others share the transfer.
+"""The table of transfers. The first request for a blob opens its source, and later ones share the transfer.
 
-Only success is shared. A registry's no (401, 403, 404, 429) belongs to the request that got it, and the next one that
-waits asks with its own credentials. A registry that does not answer is the same for all who wait.
+Only success is shared. A refusal (401, 403, 404, 429) belongs to the request that got it, and the next waiting request
+asks with its own credentials. A registry that does not answer fails all waiting requests.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ class Transfers:
         elif verify or _is_whole(request):
             content = await self._begin(request, source, verify=verify)
         if content is None and verify:
-            raise UnavailableError(f"{request.digest} cannot be verified now, and is not given as it is")
+            raise UnavailableError(f"{request.digest} cannot be verified now, so it is not served")
         return content or await alone.open(request)
 
     async def _continue(self, transfer: Transfer, request: Request, source: Source) -> None:
@@ -320,7 +320,11 @@ class Transfers:
         return None
 
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
-        """Where to put an object that may come in pieces; None when it is to come in order."""
+        """The file for a blob that may come in pieces; None when it comes as a stream, in a chain or a tree.
+
+        This is the one place that decides whether pieces are possible. In small zones `pieces` says no: for 8 nodes
+        they take up to 18 % longer (`python -m tests.benchmark.herd_simulation --nodes 8 --pieces`).
+        """
         size = request.size
         if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
             return None

@@ -1,15 +1,13 @@
-"""Transfers: objects in flight on this node, each fetched once, whoever reads it.
+"""A transfer: one blob in flight on this node. Its writer fills a file, and any number of readers send from it.
 
-A transfer takes an object from its source into a file and gives it to any number of readers, each from the offset it
-wants, while the file grows. There is one for each (registry, digest): a registry that gives wrong bytes spoils only
-its own. Who reads is not known beforehand and may leave at any time; the transfer goes on while somebody reads, at
-most `AHEAD_BYTES_MAX` ahead of the foremost, and for `LINGER_S` after that. One that the store keeps goes on anyway.
-`run_ahead` lifts the first limit.
+There is one transfer for each (registry, digest), so a registry that sends wrong bytes spoils only its own. Readers
+come and go, each at its own offset. The writer runs at most `AHEAD_BYTES_MAX` ahead of the foremost reader, and stops
+`LINGER_S` after the last one has left. Neither limit applies to a blob that the store keeps, and `run_ahead` lifts the
+first.
 
-It is never the reason that a pull fails. When it ends early (its sources are lost, the disk is full), its readers get
-an `UnavailableError` where it ended, and go on from elsewhere (`mirror.content.resuming`). Which bytes are there is
-known by its file (`mirror.content.incoming_file`). A transfer that only lost its sources can go on with another one;
-whatever else goes wrong ends it.
+A transfer is never the reason that a pull fails. When it ends early, its readers get an `UnavailableError` at that
+offset and continue from another source (`mirror.content.resuming`). A transfer that only lost its sources is *paused*:
+the next request starts a new writer, with its own credentials. Any other failure ends the transfer.
 """
 
 from __future__ import annotations
@@ -43,29 +41,29 @@ if TYPE_CHECKING:
     from mirror.transfers.spool_window import Reader
 
 LINGER_S: Final = 5.0
-"""How long a transfer that nobody reads stays: a client that lost its connection comes back, and others are late."""
+"""How long a transfer without readers stays, for a client that reconnects and for nodes that are late."""
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""How far a transfer runs ahead of its foremost reader; it bounds what is fetched for a client that has left. Also
-how far ahead of it a reader may begin: one that wants more is better served by a request of its own."""
+"""How far the writer runs ahead of the foremost reader. This bounds what is fetched for a client that has left. A
+reader that wants to start further ahead of the writer than this gets its own request."""
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""How much a reader is given at a time: how far it got is known after each."""
+"""How much a reader gets at a time. Its position is known after each piece."""
 CLIENT_BYTES: Final = 2 * 1024 * 1024
 CLIENT_S: Final = 1.0
-"""A client of this node gets so much at a time, or what came in this time: to be given anything costs more than the
-bytes. Nodes that follow get all at once."""
+"""A local client gets this much at a time, or what arrived in this time, because each send costs more than its bytes.
+Followers get every byte at once."""
 FOLLOWED_S: Final = GATHER_S / 4
 FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Bytes that another node waits for are gathered more briefly: a chain ends that much later at each node, for a full
-link never catches up. Beside the time that a larger object takes, this is not worth the wake-ups."""
+"""Bytes that a follower waits for are collected for less time: each node delays the chain by that much, and a full link
+never catches up. For a larger blob the gain is not worth the wake-ups."""
 HELD_BACK_BYTES: Final = 64 * 1024
-"""The end of an object that is hashed, which nobody gets before the hash is known to be right."""
+"""The end of a hashed blob, which no reader gets before the hash is known to be right."""
 FIRST_BYTES_S: Final = 10.0
-"""How long a reader waits for the bytes at its offset before it gets a request of its own."""
+"""How long a reader waits for the byte at its offset before it gets its own request."""
 VERIFIED_S: Final = 5.0
-"""How long a reader waits for a small blob to be found right. What comes more slowly than that would reach it too late,
-and the runtime begin anew at the registry."""
+"""How long a client waits for a small blob to be verified. A slower blob streams, or the runtime would time out and
+start again at the registry."""
 WINDOW_PIECE_BYTES: Final = 1024 * 1024
-"""A step of a reader in a window, whose room is free only when the step was taken."""
+"""How much a reader in a window gets at a time. The space is free only when it has sent all of that."""
 
 log = logging.getLogger("mirror.transfer")
 
@@ -150,7 +148,7 @@ class Transfer:
     def take_over(self, positions: range) -> Body:
         """The rest of an answer that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
         if not self.joinable or positions.start < self._start:
-            raise LeftBehindError("the transfer that was to give the rest is gone")
+            raise LeftBehindError("the transfer that had the rest is gone")
         return TransferBody(self, positions, gathers=self._window is None)
 
     def _open_apart(self, positions: range) -> Content | None:
@@ -365,7 +363,7 @@ class Transfer:
             )
         finally:
             if not self._verified or self.written < self.size:
-                self.failure = self.failure or UnavailableError("the transfer was given up")
+                self.failure = self.failure or UnavailableError("the transfer was cancelled")
             self._changed(self)  # before a reader sees the failure, and its client comes again
             await writer.aclose()
             self._tell_readers()
@@ -464,7 +462,7 @@ class TransferBody(_ReaderBody):
 
     def _check_kept(self) -> None:
         if self.left_behind:
-            raise LeftBehindError("others waited for this reader for too long")
+            raise LeftBehindError("this reader held up the others for too long")
 
     def _is_kept(self) -> bool:
         self.moves += 1  # this is asked before more of a piece is taken

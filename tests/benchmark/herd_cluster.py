@@ -1,9 +1,8 @@
 """A cluster whose nodes all want the same image, in simulated time.
 
-The product's decisions over a model of the network: of the product run, as they are, `Herd`, `Claims`, `Coordinator`
-with its `Leases`, `Roster`, `Peers` with `PeerRanking`, `ResumingBody` and `UploadSlots`. Played are the clock, the
-bytes (`herd_flows`), what lies between `Peers` and `UploadSlots` (HTTP), gossip (what is known of deaths and of
-holders, and how late), the transfers, the runtimes, and the registry.
+The product's decisions run over a model of the network. These classes are the product's own: `Plan` and `Herd`,
+`Claims`, `Coordinator` with its `Leases`, `Roster`, `Peers` with `PeerRanking`, `ResumingBody` and `UploadSlots`. The
+clock, the bytes (`herd_flows`), HTTP, gossip's delays, the transfers, the runtimes and the registry are simulated.
 
 How far it is from the truth: thirty real agents, one of which had the image, took 1.6 to 2.0 F/u, by the machine
 (`python -m tests.benchmark.herd --warm`; eight layers, one of them half of all), where this says 1.6 for eight equal
@@ -212,14 +211,21 @@ class Node:
         self.peers._client = Wire(cluster, self)  # type: ignore[assignment]
         paths = self.peers.paths
         roster = partial(cluster.roster, link.zone)
-        self.claims = Claims(Members(self), roster, paths.closed_s, paths.knock, paths.until_unreachable)
+        self.claims = Claims(
+            Members(self), roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
+        )
         self.upstream = Upstream(cluster.registry, self)
         self.pace = Pace(self._ahead, loop.time)
         self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, self.pace)
         self.herd._rng = rng
         self.coordinator = Coordinator(cluster.alive, self.pace, loop.time)
         around = Surroundings(
-            self.peers.alternatives, self._lineage, self._near, self.pace.is_slow, lambda: goes_in_chains(roster().size)
+            self.peers.alternatives,
+            self._lineage,
+            self._near,
+            self.pace.is_slow,
+            lambda: goes_in_chains(roster().size),
+            self._holds,
         )
         self.slots = UploadSlots(self._give, Unobserved(), cluster.slots, around)
         self.slots._rng = rng
@@ -298,6 +304,10 @@ class Node:
             await content.body.aclose()
 
     # As a peer.
+
+    def _holds(self, digest: Digest) -> bool:
+        stock = self.stocks.get(digest)
+        return stock is not None and stock.have >= stock.size
 
     def _lineage(self, digest: Digest) -> tuple[str, ...]:
         stock = self.stocks.get(digest)
