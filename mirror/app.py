@@ -417,7 +417,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     metrics.count_transfers(lambda: len(transfers))
 
     pace = Pace(transfers.ahead, time.monotonic)
-    coordinator = Coordinator(cluster.alive, pace, time.monotonic)
+    coordinator = Coordinator(cluster.alive, pace, time.monotonic, ranking.health)
     wishes = Wishes(time.monotonic)
     agent.node.answer_with(answer_members(wishes, answer_batches(coordinator.answer)))
     paths = peers.paths

@@ -65,11 +65,13 @@ class Members(Protocol):
 class Coordinator:
     """This node's part as a coordinator, and as a giver: answers what other members ask."""
 
-    def __init__(self, alive: Callable[[str], bool], pace: Pace, clock: Callable[[], float]) -> None:
-        started_at = clock()
+    def __init__(
+        self, alive: Callable[[str], bool], pace: Pace, clock: Callable[[], float], health: Health | None = None
+    ) -> None:
+        started_at, allowance_s = clock(), (health or Health()).allowance_s
         self._pace = pace
         self._clock = clock
-        self._leases = Leases(alive, lambda: clock() - started_at < YOUNG_S)
+        self._leases = Leases(alive, lambda: clock() - started_at < YOUNG_S, lambda: allowance_s(clock()))
 
     def answer(self, member: str, payload: bytes) -> bytes:
         """The verdict on what a member asks. Raises ValueError for what cannot be read."""

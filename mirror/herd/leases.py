@@ -205,11 +205,11 @@ class _Lease:
             self.lost_by.clear()
         return further
 
-    def holds(self, now: float) -> bool:
+    def holds(self, now: float, allowance_s: float) -> bool:
         if self.done_at is not None:
-            return now - self.done_at <= DONE_S and self.doubted_at is None
+            return now - self.done_at <= DONE_S + allowance_s and self.doubted_at is None
         doubted_for_s = now - self.doubted_at if self.doubted_at is not None else 0.0
-        renewed_s = MISSED_S if len(self.lost_by) >= SEVERAL else RENEWED_S
+        renewed_s = MISSED_S if len(self.lost_by) >= SEVERAL else RENEWED_S + allowance_s
         return now - self.heard_at <= renewed_s and doubted_for_s <= DOUBTED_S and now < self.barren_until()
 
 
@@ -287,9 +287,15 @@ class _Object:
 
 
 class Leases:
-    """All objects that this node coordinates. `alive` tells whether a member is; `young` whether this node is new."""
+    """All objects that this node coordinates. `alive` tells whether a member is; `young` whether this node is new.
 
-    def __init__(self, alive: Callable[[str], bool], young: Callable[[], bool]) -> None:
+    A lease that no follower doubts holds for `allowance_s` longer: among busy nodes, renewals and gossip are late.
+    """
+
+    def __init__(
+        self, alive: Callable[[str], bool], young: Callable[[], bool], allowance_s: Callable[[], float] = float
+    ) -> None:
+        self._allowance_s = allowance_s
         self._alive = alive
         self._young = young
         self._objects: OrderedDict[tuple[Scope, str], _Object] = OrderedDict()
@@ -361,7 +367,8 @@ class Leases:
 
     def _held(self, lease: _Lease, now: float) -> bool:
         """Whether the lease holds, and its leader lives: it is thought to, or was heard of late."""
-        return lease.holds(now) and (self._alive(lease.leader) or now - lease.heard_at <= GONE_S)
+        holds = lease.holds(now, self._allowance_s())
+        return holds and (self._alive(lease.leader) or now - lease.heard_at <= GONE_S)
 
     def _renew(self, member: str, renewal: Renewal, known: _Object, now: float) -> None:
         lease = known.lease

@@ -14,9 +14,10 @@ from gossip import UnansweredError
 from mirror.cluster.roster import Place, Roster
 from mirror.herd import Claims, Coordinator, Pace
 from mirror.herd.claims import ANSWER_S, DONE_LATE_S, LATE_ANSWER_S, SILENT_S, YOUNG_S
-from mirror.herd.leases import AGAIN_S, RENEW_S, RENEWED_S
+from mirror.herd.leases import AGAIN_S, DONE_S, RENEW_S, RENEWED_S
 from mirror.herd.messages import Claim, End, Follow, Lead, Look, Question, Release, Renewal, Scope, Wait, read_question
 from mirror.peers.connection import UnreachableError
+from mirror.peers.health import Health
 from mirror.peers.paths import Paths
 from tests.simulated_time import run
 from tests.unit.peers.test_deadlines import starve
@@ -401,5 +402,24 @@ def test_a_starved_agent_leaves_no_uploader_that_still_sends():
         town.gone.add("bob")
         assert await claims.look("bob", replace(trickle, rate=0.0)) is None
         await claims.aclose()
+
+    play(scene)
+
+
+@pytest.mark.parametrize("finished", [False, True])
+@pytest.mark.parametrize("lag_s", [0.0, 2.0])
+def test_a_lagging_coordinator_keeps_a_lease_for_longer(lag_s, finished):
+    async def scene(town):
+        clock, health = asyncio.get_running_loop().time, Health()
+        first = town.ranks[0]
+        town.coordinators[first] = Coordinator(lambda _: True, town.paces[first], clock, health)
+        await asyncio.sleep(2 * YOUNG_S)
+        claims = town.claims("ann")
+        assert await claims.claim(CLAIM) == Lead()
+        if finished:
+            claims.hold(Scope.CLUSTER, OBJECT, 0).end(End.DONE)
+        await asyncio.sleep(max(DONE_S, RENEWED_S) + 1)
+        health.lagged(lag_s, clock())
+        assert (await town.claims("bob").claim(CLAIM) == Follow("ann")) == bool(lag_s)
 
     play(scene)
