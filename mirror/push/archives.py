@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from mirror.error_words import in_words
-from mirror.oci import MANIFEST_BYTES_MAX, OCI_INDEX, OCI_MANIFEST, Digest, Kind
+from mirror.oci import MANIFEST_BYTES_MAX, OCI_INDEX, OCI_MANIFEST, Digest, Kind, check_json_size
 from mirror.push.manifests import Manifest
 
 if sys.version_info >= (3, 14):
@@ -374,7 +374,7 @@ def _read(files: _Files, path: str) -> bytes:
     if _size(files, path) > MANIFEST_BYTES_MAX:
         raise ArchiveError(f"{path} has more than {MANIFEST_BYTES_MAX} bytes")
     with files.open(path) as file:
-        return file.read()
+        return check_json_size(file.read())
 
 
 def _path(digest: Digest) -> str:

@@ -13,7 +13,16 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
-from mirror.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, Digest, Kind, manifest_media_type
+from mirror.oci import (
+    DOCKER_LIST,
+    DOCKER_MANIFEST,
+    OCI_INDEX,
+    OCI_MANIFEST,
+    Digest,
+    Kind,
+    check_json_size,
+    manifest_media_type,
+)
 
 _FIELDS: Final = frozenset({"config", "layers", "manifests", "digest", "mediatype", "urls"})
 _INDEXES: Final = (OCI_INDEX, DOCKER_LIST)
@@ -46,7 +55,7 @@ class Manifest:
     def parse(cls, data: bytes) -> Manifest:
         """Raises `InvalidManifestError`."""
         try:
-            document = json.loads(data.decode(), object_pairs_hook=_Object)
+            document = json.loads(check_json_size(data).decode(), object_pairs_hook=_Object)
             media_type = manifest_media_type(data)
             if media_type not in {OCI_MANIFEST, DOCKER_MANIFEST, *_INDEXES}:
                 raise ValueError("it is not an OCI or Docker (schema 2) manifest or index")

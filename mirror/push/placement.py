@@ -96,14 +96,16 @@ class Placement:
                 duties.offers.append(offer)
         duties.missing = [record for record in current if record not in held and me in self.chosen(record)]
         duties.dropped = [
-            each for each in held if (self._is_spare(me, each) if each in current else self._is_over(each))
+            each for each in held if (self._is_spare(me, each) if each in current else self._is_over(each, now))
         ]
         return duties
 
-    def _is_over(self, record: Record) -> bool:
+    def _is_over(self, record: Record, now: float) -> bool:
         """A replaced record stays until its successor has two holders, in case the first one loses its disk."""
         winner = self.catalog.winners.get(record.name, record)
-        return winner == record or len(self.catalog.copies(winner).holders) >= min(CONFIRMED_COPIES, self.copies_wanted)
+        if winner.order <= record.order:
+            return winner == record and not record.is_live(now)  # a tombstone that is forgotten
+        return len(self.catalog.copies(winner).holders) >= min(CONFIRMED_COPIES, self.copies_wanted)
 
     def _is_spare(self, me: str, record: Record) -> bool:
         chosen = self.chosen(record)

@@ -88,6 +88,7 @@ class Replicator:
         self._holders = holders
         self._timing = timing or Timing()
         self._leaving = False
+        self._is_index_full = False
         self._published: set[bytes] = set()
         self._parsed: dict[bytes, Report | None] = {}
         self._catalog = Catalog(())
@@ -125,18 +126,24 @@ class Replicator:
     def publish(self) -> None:
         """Make this node's gossiped reports equal to its state."""
         me = self._node.me.name
-        reports = [Report(State.ACCEPTS, me)] if self._directory.bytes_max and not self._leaving else []
-        reports += [Report(State.HOLDS, me, record) for record in self._directory.records.values()]
+        reports = [Report(State.HOLDS, me, record) for record in self._directory.records.values()]
         reports += [Report(State.OFFERS, me, offer) for offer in self._offers]
         reports += [Report(State.READY, me, offer) for offer in self._ready]
         reports += [Report(State.DECLINES, me, record, reason) for record, (reason, _) in self._declined.items()]
         keys = {report.key for report in reports} | set(self._tag_facts())
         before, self._published = self._published, keys
         # New keys go first: others must never see a moment in which a replaced tag has no record.
-        for key in sorted(keys - before):
+        added = keys - before
+        if self._is_index_full:  # gossip drops keys beyond its limit, so all are tried again
+            added = keys | set(map(object_key, self._directory.sizes))
+            added |= {object_key(digest, Kind.MANIFEST) for digest in self._directory.manifests}
+        for key in sorted(added):
             self._node.add(key)
         for key in sorted(before - keys):
             self._node.remove(key)
+        self._is_index_full = not all(map(self._node.holds, added))
+        accepts = self._directory.bytes_max and not (self._leaving or (self._is_index_full and self.joined.is_set()))
+        (self._node.add if accepts else self._node.remove)(Report(State.ACCEPTS, me).key)
 
     def last_push_ms(self, name: Name) -> int:
         """The highest version of a tag that any node remembers. Nodes that only pulled the image remember it too."""
@@ -265,7 +272,10 @@ class Replicator:
                 await asyncio.sleep(self._timing.poll_s)
 
     async def hand_over(self, within_s: float) -> None:
-        """Stop taking copies, and wait until other nodes have taken over those of this node."""
+        """Stop taking copies, and wait until other nodes have taken over those of this node.
+
+        The ports keep serving meanwhile, so this time also counts towards the grace period of running pulls.
+        """
         self._leaving = True
         self.publish()
         deadline = _monotonic() + within_s

@@ -58,7 +58,7 @@ class Machine:
     def __init__(self, world, name, zone, skew_s):
         self.world, self.name, self.zone, self.skew_s = world, name, zone, skew_s
         self.me, self.path = self, world.path / name
-        self.side, self.bytes_max, self.tasks = 0, 10**6, []
+        self.side, self.bytes_max, self.keys_max, self.tasks = 0, 10**6, 65_536, []
 
     async def start(self):
         self.cells, self.heard_at, self.group_changes = {self.name: set()}, {}, 0
@@ -111,8 +111,12 @@ class Machine:
     # As a gossip node.
 
     def add(self, key):
-        self.cells[self.name].add(key)
-        self.group_changes += 1
+        if not self.holds(key) and len(self.cells[self.name]) < self.keys_max:
+            self.cells[self.name].add(key)
+            self.group_changes += 1
+
+    def holds(self, key):
+        return key in self.cells[self.name]
 
     def remove(self, key):
         self.cells[self.name].discard(key)
@@ -430,3 +434,21 @@ async def test_a_cluster_of_one_has_one_copy_until_others_join(world):
         await world.add_machine().start()
     await asyncio.sleep(CALM_S)
     assert len(world.holders(NAMES[0], digest)) == 3
+
+
+@scene(3)
+async def test_a_node_whose_index_is_full_leaves_copies_to_others_until_it_has_space(world):
+    pusher, other, full = world.running
+    full.keys_max = 1
+    digest, holders = await pusher.push(NAMES[0], world.layer())
+    await asyncio.sleep(CALM_S)
+    assert holders == ["n0", "n1"]
+    assert pusher.replicator.placement().copies_wanted == 2
+    full.keys_max = 100
+    await asyncio.sleep(CALM_S)
+    await pusher.crash()
+    await other.crash()
+    new = world.add_machine()
+    await new.start()
+    await asyncio.sleep(CALM_S)
+    assert world.holders(NAMES[0], digest) == [full, new]

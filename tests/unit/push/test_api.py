@@ -262,6 +262,7 @@ async def test_bad_requests_get_the_error_of_the_specification(agent):
         ("PUT", f"{APP}/manifests/v1", b"\xff", "MANIFEST_INVALID"),
         ("PUT", f"{APP}/manifests/v1", b"[" * 100_000, "MANIFEST_INVALID"),
         ("PUT", f"{APP}/manifests/v1", b" " * (4 * 2**20 + 1), "MANIFEST_INVALID"),
+        ("PUT", f"{APP}/manifests/v1", manifest(LAYER, padding=[{}] * 900_000), "MANIFEST_INVALID"),
         ("PUT", f"{APP}/manifests/v1", wrong_size, "MANIFEST_INVALID"),
         ("PUT", f"{APP}/manifests/v1", manifest(b"not pushed"), "MANIFEST_BLOB_UNKNOWN"),
         ("PUT", f"{APP}/manifests/{Digest.of(b'')}", manifest(LAYER), "DIGEST_INVALID"),
