@@ -67,7 +67,7 @@ STAGED_MARGIN_PERCENT: Final = 5
 """Staged images are released when the disk is so much fuller than the limit: a kubelet cannot delete them."""
 
 LEAVING_S: Final = 1.0
-LEAVING_STEPS: Final = 20
+LEAVING_STEPS: Final = 100
 """How long the runtime may take to close its connections after its pull was cancelled; it needs some milliseconds."""
 DELETED_S: Final = 12 * 3600.0
 """How long what was deleted is left alone."""
@@ -220,9 +220,6 @@ class Worker:
         image = status.image
         try:
             await self._fulfil(puller, status)
-        except _GaveWayError:
-            self._wishes.waits(image, "a pod pulls an image")
-            await self._stop_fetching(image)
         except _TooSlowError:
             self._wishes.yields(image)
         except _NoRoomError as error:
@@ -330,6 +327,12 @@ class Worker:
         pulling, guarding = asyncio.create_task(pull()), asyncio.create_task(self._guard_disk(puller))
         try:
             size = await self._watch(puller, status, name, pulling, guarding)
+        except _GaveWayError:
+            pods.end()
+            pulling.cancel()
+            self._wishes.waits(image, "a pod pulls an image")
+            await self._stop_fetching(image)  # at once, while the pull still closes its connections
+            return
         finally:
             pods.end()
             pulling.cancel()
