@@ -76,14 +76,16 @@ class ResumingBody:
             watch = ThroughputWatch(self._position, current.judge or below_floor, current.body.aclose)
             # A slow registry has no alternative, and a body that resumes by itself has its own watch.
             watches = current.holder and self._resumes_left and not current.resumes
-            if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
-                self._check_progress()
+            self._start_checking()
             try:
                 with watch:
                     async with aclosing(current.body.pieces()) as pieces:
                         async for piece in pieces:
                             if self._replacing is not None:
                                 await self._stop_replacing()
+                            if piece == b"" and not current.resumes:  # a server that ignores Range is catching up
+                                self._silence = (self._position, 0.0)
+                                continue
                             if current.successor is not None and (rest := await self._successor()):
                                 break
                             if watches:
@@ -127,7 +129,8 @@ class ResumingBody:
         self._stop_checking()
         rest, self._replacement = self._replacement, None
         await self._stop_replacing()
-        if rest is not None and rest.positions == range(self._position, self._stop):
+        if rest is not None and rest.positions == range(self._position, self._stop) and self._resumes_left:
+            self._resumes_left -= 1
             return rest
         if rest is not None:
             await rest.body.aclose()
@@ -179,6 +182,11 @@ class ResumingBody:
                 if clock() >= until or not isinstance(error.__cause__, UnavailableError | TimeoutError):
                     raise
             await asyncio.sleep(CHECK_S)
+
+    def _start_checking(self) -> None:
+        current = self._current
+        if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
+            self._check_progress()
 
     def _check_progress(self) -> None:
         piece, (before, seconds) = self._piece, self._silence

@@ -76,8 +76,7 @@ class StreamedBody:
             skipped = min(self._skip, len(chunk))
             self._skip -= skipped
             part = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
-            if part:
-                yield part
+            yield part  # empty while bytes are skipped: the resume loop sees that the server is not silent
             if left is not None:
                 left -= len(part)
                 if left == 0:

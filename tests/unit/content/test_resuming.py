@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from mirror.content import streamed_body
-from mirror.content.resuming import CHECK_S, SILENCE_S, resuming
-from mirror.content.source import read_all
+from mirror.content.resuming import CHECK_S, RESUMES_MAX, SILENCE_S, resuming
+from mirror.content.source import read_all, read_chunks
 from mirror.content.throughput import Rating
 from mirror.errors import NoSourceLeftError, RefusedError, UnavailableError
 from mirror.oci import ByteRange
-from tests.fakes import BLOB, DATA, FakePeer, FakeRegistry
+from tests.fakes import BLOB, DATA, FakeConnection, FakePeer, FakeRegistry
 from tests.simulated_time import run
 
 STALLS_AT = 3_000_000
@@ -109,3 +110,28 @@ def test_no_second_connection_is_opened_for_a_slow_client_or_beside_another_resu
         assert not others.opened
 
     run(scene())
+
+
+class IgnoresRange(FakeRegistry):
+    """Sends the blob from its first byte on, whatever was requested."""
+
+    async def open(self, request):
+        content = await super().open(request)
+        chunks = read_chunks(FakeConnection(self, range(len(DATA))))
+        response = SimpleNamespace(at_hand=bytes, read=lambda _: anext(chunks), wake_for=lambda _: None, close=bytes)
+        content.body = streamed_body.StreamedBody(response, content.positions.start, len(content.positions))
+        await content.body.start()
+        return content
+
+
+def test_a_registry_that_ignores_range_is_not_silent_while_its_bytes_are_skipped() -> None:
+    others = IgnoresRange(chunk_s=1.0)
+    assert run(pull(FakeRegistry(fails_at=STALLS_AT), others)) > 10 * SILENCE_S
+    assert len(others.opened) == 1
+
+
+def test_connections_that_all_go_silent_are_not_replaced_for_ever() -> None:
+    registry = FakeRegistry(open_until=STALLS_AT)
+    with pytest.raises(NoSourceLeftError):
+        run(pull(registry, registry))
+    assert len(registry.opened) == registry.closed == RESUMES_MAX + 2
