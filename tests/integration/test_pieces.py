@@ -18,8 +18,12 @@ from tests.lifecycle.versions import RELEASED, change, eager, source
 
 MEGABYTE = 1_000_000
 LIMIT = ("rate", "300mbit", "burst", "200kb", "latency", "20ms")
-FILE, RIGHT = "content/source.py", "FilePiece(self.descriptor, self.positions.start,"
-WRONG = "FilePiece(self.descriptor, max(0, self.positions.start - 1),"
+FILE, RIGHT = "content/source.py", "piece = FilePiece(self.descriptor, self.positions.start,"
+WRONG = f"""if len(self.positions) > 1_000_000:
+            yield b"wrong"
+            self.positions = self.positions[5:]
+        {RIGHT}"""
+"""As a disk that returns wrong bytes. A store would notice if the test wrote to its file."""
 RETRY_S = 1.0
 UPDATED_S = 5.0
 
@@ -154,4 +158,8 @@ async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab
     await asyncio.sleep(RETRY_S)
     await nodes[0].pull(image.name)
     assert image.objects() <= nodes[0].content()
-    assert f"n2 gave wrong bytes for {layer}" in agents[0].process.log()
+
+    async def blamed() -> bool:
+        return f"n2 gave wrong bytes for {layer}" in agents[0].process.log()
+
+    await eventually(blamed, 30)
