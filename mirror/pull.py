@@ -251,7 +251,7 @@ class Pull:
             request.trace.note(What.ABSENT, "store")
         except SourceError as error:
             request.trace.note(What.UNAVAILABLE, "store")
-            log.warning("the store cannot give %s: %s", request.digest, error)
+            log.warning("the store cannot serve %s: %s", request.digest, error)
         return None
 
     async def _in_doubt(self, request: Request) -> Content:

@@ -171,7 +171,7 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
         if node["state"] in {"failed", "late"}:
             yield printable(f"{node['name']}: {node['state']}: {node['reason']}")
     if going_on := sum(node["state"] not in ENDED for node in nodes):
-        told = "1 node is told" if going_on == 1 else f"{going_on} nodes are told"
+        told = "1 node was asked" if going_on == 1 else f"{going_on} nodes were asked"
         yield f"{told}; `skvaller prefetch` shows how far they are"
 
 

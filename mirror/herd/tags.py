@@ -76,7 +76,7 @@ class SharedTags:
                     rest_s = min(seconds, TIMING.hold_s) * self._rng.uniform(0.9, 1.1)
                 case Closed(rest_s, registry):
                     if waited_s + rest_s >= (PATIENCE_S if registry else TIMING.out_of_order_s):
-                        raise UnavailableError(f"{request.repository.registry} is to be left alone for {rest_s:.0f} s")
+                        raise UnavailableError(f"{request.repository.registry} is not asked again for {rest_s:.0f} s")
                 case _:
                     break
             await asyncio.sleep(rest_s)

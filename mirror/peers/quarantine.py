@@ -246,7 +246,7 @@ class Quarantine:
         elif names and digest not in self._still_blamed(names[0]):
             self._observer.blamed()
             log.error(
-                "%s gave wrong bytes for %s, and is not asked for it for %.0f s; if it does so again, look at its disk",
+                "%s gave wrong bytes for %s, and is not asked for it for %.0f s; if that happens again, check its disk",
                 names[0],
                 digest,
                 BLAME_S,

@@ -191,12 +191,12 @@ class Peers:
     async def ask_for_piece(self, holder: Holder, path: str, repositories: Iterable[Repository]) -> PeerResponse:
         """What a member answers that is asked for pieces of objects of these (`mirror.peers.piece_question`).
 
-        Raises `UnavailableError`, and `NotFoundError` for one that does not look at whose an object is.
+        Raises `UnavailableError`, and `NotFoundError` for one that does not enforce the rules for private images.
         """
         protection, headers = self._protection(), {READER_HEADER: quote(self._name)}
         if protection:
             if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):
-                raise NotFoundError(f"{holder.target.name} does not look at whose an object is")
+                raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
             headers[PROTECTION_HEADER] = str(protection)
         return await self._send("GET", holder, path, headers)
 
@@ -332,7 +332,7 @@ class Peers:
             try:
                 descriptor, positions, _ = read_head(part, answer)
                 if len(positions or ()) != answer.length and answer.status != 416:
-                    raise UnavailableError("it gave more than the range that was asked for")
+                    raise UnavailableError("the peer sent more than the requested range")
                 return self._content(holder, answer, descriptor, positions)
             except SourceError:
                 await answer.aclose()
@@ -375,7 +375,7 @@ class Peers:
     async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
         repository, protection = request.repository, self._protection()
         if protection and not (holder.protects or protection.covers(repository.registry)):
-            raise NotFoundError(f"{holder.target.name} does not look at whose {request.digest} is")
+            raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
         path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
         byte_range = str(request.range) if request.range is not None and method == "GET" else ""
         headers = {ID_HEADER: request.trace.id, READER_HEADER: quote(self._name)}
@@ -435,7 +435,7 @@ class Peers:
         if isinstance(error, UnreachableError):
             self.paths.look([name])
         request.trace.note(What.CORRUPT if isinstance(error, CorruptError) else What.UNAVAILABLE, "peer", name)
-        log.warning("peer %s cannot give %s: %s", name, request.digest, error)
+        log.warning("peer %s cannot serve %s: %s", name, request.digest, error)
         return UnavailableError(f"peer {name}: {error}")
 
 

@@ -69,7 +69,7 @@ class LayoutPuller:
                 async for _ in agent.read(digest):
                     pass
         if not await self.has(image):
-            raise PullFailedError("the store has no room for all of it (layout_bytes_max)")
+            raise PullFailedError("the store has too little free space (layout_bytes_max)")
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Nothing: what came is content like any other, and goes when it is the least recently used."""

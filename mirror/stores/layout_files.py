@@ -140,7 +140,7 @@ class LayoutFiles:
             for entry in os.scandir(directory):
                 digest = digest_of(directory.name, entry.name)
                 if digest is None or not entry.is_file(follow_symlinks=False):
-                    _log.warning("%s is not a blob and is left alone", entry.path)
+                    _log.warning("%s is not a blob and is ignored", entry.path)
                     continue
                 with suppress(FileNotFoundError):  # it went meanwhile
                     status = entry.stat(follow_symlinks=False)
@@ -178,7 +178,7 @@ class LayoutFiles:
         except OSError:
             return False
         if not good:
-            _log.warning("%s does not have the bytes of its name and is left alone", file)
+            _log.warning("%s does not match its digest and is ignored", file)
         return good
 
     def open(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:

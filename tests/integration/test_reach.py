@@ -74,7 +74,7 @@ async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab,
     asked = []
     for image in images:
         await pull(taker, MIRROR, registry, image)
-        asked.append(agents[1].process.log().count(f"peer {holder.name} cannot give"))
+        asked.append(agents[1].process.log().count(f"peer {holder.name} cannot serve"))
     assert f"peer {holder.name} cannot be reached" in agents[1].process.log()
     assert asked[0] == asked[1] > 0
 

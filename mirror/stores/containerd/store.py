@@ -182,7 +182,7 @@ class ContainerdStore:
     @property
     def _content(self) -> ContentDirectory:
         if self._directory is None:
-            raise UnavailableError("containerd has not told yet where its content is")
+            raise UnavailableError("containerd has not reported its content directory yet")
         return self._directory
 
     def _digest(self, request: Request) -> Digest:

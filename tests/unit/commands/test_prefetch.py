@@ -33,7 +33,7 @@ def test_nodes_that_are_well_are_counted_and_the_others_named():
         "2 of 5 nodes have it; 1 fetched it, the slowest in 3.2 s",
         "c: failed: the disk is full",
         "d: late: a pod pulls an?image",
-        "1 node is told; `skvaller prefetch` shows how far they are",
+        "1 node was asked; `skvaller prefetch` shows how far they are",
     ]
     assert list(result_lines({"nodes": nodes[1:2]})) == ["1 of 1 nodes have it, as before"]
 
