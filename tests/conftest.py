@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from typing import TYPE_CHECKING
 
+import pytest
 import uvloop
 
 # gRPC's handlers at a fork crash the child, now and then, before it becomes the program that a test starts.
@@ -14,11 +16,17 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Mapping
 
-    import pytest
-
 
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Asynchronous tests run on uvloop, as agents do."""
     return {"uvloop": uvloop.new_event_loop}
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level():
+    """Reloading the settings sets the root logger's level, which would change what later tests capture."""
+    level = logging.getLogger().level
+    yield
+    logging.getLogger().setLevel(level)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import fields
 from functools import partial
@@ -60,13 +60,6 @@ class Stage:
 def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stage:
     monkeypatch.setattr(live_module, "POLL_S", 0.02)
     return Stage(tmp_path)
-
-
-@pytest.fixture(autouse=True)
-def _same_log_level_afterwards() -> Generator[None]:
-    level = logging.getLogger().level
-    yield
-    logging.getLogger().setLevel(level)
 
 
 async def soon(condition: Callable[[], bool]) -> None:

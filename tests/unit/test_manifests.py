@@ -59,7 +59,7 @@ def test_the_manifests_commands_are_right() -> None:
 def test_the_units_commands_are_right() -> None:
     units = unit_texts(Path("/opt/skvaller/bin/skvaller"), Path("/etc/skvaller/skvaller.toml"))
     commands = re.findall(r"^Exec\w+=(.*)$", "".join(units.values()), re.MULTILINE)
-    assert len(commands) == 3
+    assert len(commands) == 4
     for command in commands:
         parse(command)
 

@@ -180,7 +180,7 @@ async def test_a_registry_is_asked_for_what_its_capabilities_allow(
     async with scripted(answering("404 No", ["Content-Length: 0"])) as server:
         taken = read(text.replace("URL", server.url), directory, name)
         async with Upstream(Registries({}, {name: taken})) as upstream:
-            with pytest.raises(RefusedError if asked else UnavailableError, match="404" if asked else "not asked"):
+            with pytest.raises(RefusedError if asked else UnavailableError, match="404" if asked else "not contacted"):
                 await upstream.resolve(request)
         assert bool(server.heard) == asked
 
