@@ -87,6 +87,10 @@ class UnavailableError(SourceError):
         self.retry_s = retry_s
 
 
+class NoBodyError(UnavailableError):
+    """The server is reachable and accepted the request, but sent none of the body."""
+
+
 class NotYetError(UnavailableError):
     """The object is on its way, and its first bytes have not come yet: it is worth asking again at once."""
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +24,7 @@ from mirror.content.pieces import moved
 from mirror.content.source import MemoryBody
 from mirror.content.throughput import Rating, ThroughputWatch, below_floor
 from mirror.content.trace import What
-from mirror.errors import CorruptError, LeftBehindError, NoSourceLeftError, SourceError, UnavailableError
+from mirror.errors import CorruptError, LeftBehindError, NoBodyError, NoSourceLeftError, SourceError, UnavailableError
 from mirror.oci import ByteRange
 
 if TYPE_CHECKING:
@@ -68,6 +68,7 @@ class ResumingBody:
         self._checking: asyncio.TimerHandle | None = None
         self._replacing: asyncio.Task[None] | None = None
         self._replacement: Content | None = None
+        self._no_replacement = ""  # why the search for one has ended
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
@@ -140,8 +141,8 @@ class ResumingBody:
                     return rest
             except LeftBehindError as reason:
                 error = reason
-        if not self._resumes_left:
-            raise NoSourceLeftError(str(error)) from error
+        if self._no_replacement or not self._resumes_left:
+            raise NoSourceLeftError(self._no_replacement or str(error)) from error
         self._resumes_left -= 1
         log.warning("%s broke off at byte %d: %s", self._request.digest, self._position, error)
         current = self._current
@@ -172,14 +173,20 @@ class ResumingBody:
         return content
 
     async def _reopen_patiently(self) -> Content:
-        """Retry while no source can be reached. A refusal ends that: the runtime can log in again, the agent cannot."""
+        """Retry while no source can be reached.
+
+        A refusal ends that, because only the runtime can log in again. So does a response without a body: the runtime
+        can then open a connection of its own, and may have a better route than the agent.
+        """
         clock = asyncio.get_running_loop().time
         until = clock() + streamed_body.SILENCE_S
         while True:
             try:
                 return await self._reopen()
             except NoSourceLeftError as error:
-                if clock() >= until or not isinstance(error.__cause__, UnavailableError | TimeoutError):
+                cause = error.__cause__
+                was_reached = isinstance(cause, NoBodyError) or not isinstance(cause, UnavailableError | TimeoutError)
+                if was_reached or clock() >= until:
                     raise
             await asyncio.sleep(CHECK_S)
 
@@ -210,8 +217,10 @@ class ResumingBody:
         """Look for another source beside a silent registry, then close the silent connection, which wakes the loop."""
         log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
         self._current.unshared()  # another node may reach the registry, and lead
-        with suppress(UnavailableError):
+        try:
             self._replacement = await self._reopen_patiently()
+        except UnavailableError as error:
+            self._no_replacement = str(error)
         await self._current.body.aclose()
 
     async def _stop_replacing(self) -> None:

@@ -9,7 +9,7 @@ from mirror.content.http_response import Head, read_head, reason
 from mirror.content.socket_to_file import gathering, worth_waking
 from mirror.content.source import Content
 from mirror.content.verification import IN_MEMORY_BYTES_MAX
-from mirror.errors import UnavailableError
+from mirror.errors import NoBodyError, UnavailableError
 from mirror.oci import Kind
 
 if TYPE_CHECKING:
@@ -63,9 +63,12 @@ class StreamedBody:
         self._first = b""
 
     async def start(self) -> None:
-        """Wait for the first bytes, as long as the client allows. Raises `UnavailableError`."""
+        """Wait for the first bytes, as long as the client allows. Raises `NoBodyError`."""
         if self._length != 0:
-            self._first = await self._read(None)
+            try:
+                self._first = await self._response.read()
+            except OSError as error:
+                raise NoBodyError(f"reading the body: {reason(error)}") from error
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes asked for; raises `UnavailableError` when the server breaks off."""

@@ -68,7 +68,7 @@ def test_once_ends_well_when_every_digest_and_source_is_as_promised(tmp_path: Pa
         printed, _ = process.communicate(timeout=PATIENCE_S)
         assert process.returncode == 0, printed
     assert printed.count("yes  ") == 7
-    assert printed.count("layer 1") == 4, "once for each node"
+    assert printed.count("layer 1") == 5, "once for each node, and for the loaded image"
     assert re.search(r"(?s)node-a pulls.*? layer 1 [^\n]* upstream", printed)
     assert re.search(r"(?s)node-b pulls.*? layer 1 [^\n]* peer node-a", printed)
     assert re.search(r"(?s)node-c pulls.*? layer \d [^\n]* peer node-b", printed)

@@ -208,7 +208,7 @@ async def test_an_image_that_was_imported_is_shared_like_one_that_was_pulled(lab
     await one.ctr("images", "import", str(archive))
 
     async def known() -> bool:
-        return await agents[1].metric("skvaller_gossip_pairs") == len(image.objects()) + 1  # the tag
+        return await agents[1].metric("skvaller_gossip_pairs") == len(image.objects()) + 2  # the tag and its origin
 
     await eventually(known, 3)
     await two.pull(image.name, via="cri")

@@ -45,4 +45,4 @@ async def test_the_doctor_tells_two_clusters_that_met_and_a_name_keeps_them_apar
     _, findings = await doctor(nodes[1])
     told = [finding["what"] for each in findings.values() for finding in each]
     assert any("from another registry of that name" in each for each in told) is not apart
-    assert any("Agents of another cluster's name" in each for each in told) is apart
+    assert any("another cluster name" in each for each in told) is apart

@@ -67,6 +67,7 @@ else
     mount -t cgroup2 cgroup2 sys/fs/cgroup
 fi
 rm -rf etc/systemd/system/*.wants etc/containerd etc/docker etc/skvaller var/lib/skvaller usr/local/bin/skvaller
+rm -rf var/lib/kubelet usr/bin/kubelet usr/bin/nerdctl usr/local/bin/kubelet usr/local/bin/nerdctl
 : > etc/machine-id
 echo "$NAME" > etc/hostname && rm -f etc/resolv.conf && echo nameserver 127.0.0.1 > etc/resolv.conf
 mkdir before && pivot_root . before && umount --lazy /before && rmdir /before

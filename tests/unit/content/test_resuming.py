@@ -11,7 +11,7 @@ from mirror.content import streamed_body
 from mirror.content.resuming import CHECK_S, RESUMES_MAX, SILENCE_S, resuming
 from mirror.content.source import read_all, read_chunks
 from mirror.content.throughput import Rating
-from mirror.errors import NoSourceLeftError, RefusedError, UnavailableError
+from mirror.errors import NoBodyError, NoSourceLeftError, RefusedError, UnavailableError
 from mirror.oci import ByteRange
 from tests.fakes import BLOB, DATA, FakeConnection, FakePeer, FakeRegistry
 from tests.simulated_time import run
@@ -57,10 +57,11 @@ def test_a_silent_connection_is_left_as_soon_as_another_delivers(failures: int) 
     assert (registry.unshared, registry.closed, others.closed) == (1, 1, 1)
 
 
-def test_an_expired_token_ends_the_wait_so_that_the_runtime_can_log_in_again() -> None:
+@pytest.mark.parametrize("answer", [RefusedError(401), NoBodyError()], ids=["expired token", "no body"])
+def test_a_registry_that_answers_without_bytes_ends_the_wait_so_that_the_runtime_takes_over(answer) -> None:
     async def scene() -> None:
         with pytest.raises(NoSourceLeftError):
-            await pull(FakeRegistry(open_until=STALLS_AT), FakeRegistry(failures=[RefusedError(401)] * 2))
+            await pull(FakeRegistry(open_until=STALLS_AT), FakeRegistry(failures=[answer]))
         assert asyncio.get_running_loop().time() < SILENCE_S + 2 * CHECK_S
 
     run(scene())
