@@ -66,7 +66,7 @@ class StreamedBody:
         """Wait for the first bytes, as long as the client allows. Raises `NoBodyError`."""
         if self._length != 0:
             try:
-                self._first = await self._response.read()
+                self._first = await self._response.read(None)
             except OSError as error:
                 raise NoBodyError(f"reading the body: {reason(error)}") from error
 

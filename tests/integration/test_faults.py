@@ -141,7 +141,9 @@ async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
     image = await scene.publish(f"u{CASES.index(case)}")
     given = await outlived(scene, image, scene.upstream, case, 60)
     assert all(each.whole or (case != "redirects elsewhere" and (each.cut or each.refused)) for each in given), given
-    assert [each.digest for each in given if each.cut] == [str(large(image))] * (case in CUT), given
+    # A small layer that stalls is streamed after a few seconds, so that the runtime keeps waiting for it.
+    cut = {large(image), small(image)} if case == "stalled" else {large(image)} if case in CUT else set()
+    assert {each.digest for each in given if each.cut} == set(map(str, cut)), given
 
 
 @pytest.mark.parametrize("case", CASES)

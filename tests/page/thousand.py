@@ -118,7 +118,12 @@ def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp
     transfers = Transfers(Spool(directory, 0), OciLayout(directory, 10**6), lambda _digest, _givers, _relays: None)
     cluster = Cluster(node)
     views = Views(node, cluster, settings, metrics, journal, transfers, lambda: None, time.monotonic())
+
+    async def nothing_pushed(_query):
+        return {"images": []}
+
     answers = views.answers() | {
+        "pushed": nothing_pushed,
         "images": Images(node, cluster, FirstOf([]), answer).answer,
         "savings": Savings(node, metrics, answer).answer,
         "prefetch": Prefetching(node, Wishes(time.monotonic), Rollouts(), lambda: True).answer,
