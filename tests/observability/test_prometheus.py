@@ -27,7 +27,7 @@ PULLS = 3
 PATIENCE_S = 60.0
 HOW = {"$__rate_interval": "30s", "$__range": "5m", "$instance": ".*"}
 """What Grafana puts in the place of its variables."""
-QUIET = ("resumes", "corrupt", "refused_requests", "incomplete")
+QUIET = ("resumes", "corrupt", "refused_requests", "incomplete", "deleted_tags", "pushes_total")
 """What has no series in a cluster that is well: their labels come with what they count."""
 
 
