@@ -22,6 +22,7 @@ import asyncio
 import hashlib
 import os
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -139,23 +140,30 @@ def python_image(packages: Sequence[str]) -> Image:
 
     def build(work: Path) -> Path:
         run(sys.executable, "-m", "venv", work / "venv")
-        run(work / "venv/bin/pip", "install", "--only-binary=:all:", f"--target={work}/packages", *packages)
-        installed = files(work / "packages")
-        python = [
-            PYTHON,
-            *(each for each in files(Path(sysconfig.get_path("stdlib"))) if "site-packages" not in each.parts),
-        ]
-        system = [each for each in libraries([*python, *installed]) if not each.is_relative_to(work)]
+        pip = (work / "venv/bin/pip", "install", "--only-binary=:all:", "--no-compile")
+        run(*pip, f"--target={work}/packages", *packages)
+        stdlib = Path(sysconfig.get_path("stdlib"))
+        shutil.copytree(stdlib, work / "stdlib", ignore=shutil.ignore_patterns("site-packages", "__pycache__"))
+        # The image builder resets modification times. With ordinary bytecode each start would compile everything again.
+        compile_all = ("compileall", "-qq", "-j0", "-x", "/tests?/", "--invalidation-mode=unchecked-hash")
+        run(sys.executable, "-m", *compile_all, work / "stdlib", work / "packages")
+        installed, python = files(work / "packages"), files(work / "stdlib")
+        system = [each for each in libraries([PYTHON, *python, *installed]) if not each.is_relative_to(work)]
         layers = [
             [(os.path.normpath(each)[1:], each) for each in system],
-            [(str(each)[1:], each) for each in python],
+            [
+                (str(PYTHON)[1:], PYTHON),
+                *((str(stdlib / each.relative_to(work / "stdlib"))[1:], each) for each in python),
+            ],
             [(str(each.relative_to(work)), each) for each in installed],
         ]
         root = build_image(work / "layout", "app", {HERE: layers}, gzip_level=6)
         (work / "layout" / "root").write_text(f"{root.media_type} {root.digest}")
         return work / "layout"
 
-    layout = cached(f"python-image/{hashlib.sha256(repr((PYTHON, *packages)).encode()).hexdigest()[:12]}", build)
+    layout = cached(
+        f"compiled-python-image/{hashlib.sha256(repr((PYTHON, *packages)).encode()).hexdigest()[:12]}", build
+    )
     media_type, digest = (layout / "root").read_text().split()
     return Image("app", Descriptor(media_type, Digest.parse(digest), None), layout)
 
