@@ -648,7 +648,7 @@ async def test_bytes_that_a_power_cut_may_have_spoilt_are_hashed_at_the_start(
     spoilt.write_bytes(b"\0" * 6)
     os.utime(spoilt, (before_boot, before_boot))
     assert await known(OciLayout(tmp_path, 1000)) == {Digest.of(b"good"), Digest.of(b"long on the disk")}
-    assert f"{spoilt} does not have the bytes of its name" in caplog.text
+    assert f"{spoilt} does not match its digest" in caplog.text
 
 
 async def test_a_file_that_went_unseen_is_found_missing_when_it_is_asked_for(tmp_path: Path) -> None:
@@ -733,7 +733,7 @@ async def test_corrupt_bytes_that_are_copied_in_are_not_told(tmp_path: Path, cap
         path_of(tmp_path, Digest.of(b"right")).write_bytes(b"wrong")
         path_of(tmp_path, Digest.of(b"good")).write_bytes(b"good")
         await watcher.sees({Digest.of(b"good")})
-    assert "does not have the bytes of its name" in caplog.text
+    assert "does not match its digest" in caplog.text
 
 
 async def test_changes_between_the_start_and_the_watch_are_found(tmp_path: Path) -> None:
