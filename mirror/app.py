@@ -475,7 +475,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
         kept=lambda registry: metrics.deleted_tags.labels(metrics.registry_label(registry)).inc(),
     )
     lists = KnownLists(upstream, authorization, cluster.cluster_tags, holdings, agent.policy, clock=time.time)
-    admission = Admission(pull, lists, tags, authorization, agent.policy, named=pull.named)
+    admission = Admission(pull, lists, tags, authorization, agent.policy)
     reach = Reach(agent.node, cluster, peers, settings.seeds)
     return Sources(
         admission,

@@ -1,17 +1,16 @@
-"""The life of a pull: which source answers, in which order, and what happens when one breaks off.
+"""The life of a pull: which source serves an object. Tags are resolved before, so every request is by digest.
 
-An object comes from this node's store if that has it, or else in one of these ways. The first that applies is taken:
+An object comes from this node's store if that has it. Otherwise the first row that applies is taken:
 
-| way | when | how |
+| when | from | how |
 |---|---|---|
-| `_in_doubt` | it was delivered before, and not committed | complete holders or the registry, hashed on the way |
-| `_verified` | everything is to be verified | from the herd, hashed on the way |
-| `_shared` | the store keeps what passes, or few nodes of the zone have it (a manifest: none) | one transfer for all |
-| `_small` | it is verified before its first byte goes out | one transfer, from a complete holder if there is one |
-| `_relayed` | most nodes have it | straight from a holder's connection, without a copy here |
+| it was delivered before, and not committed | a complete holder, or the registry | a transfer, hashed |
+| `verify = "always"` | the herd | a transfer, hashed |
+| the store keeps it, or few nodes of the zone have it | the herd | a transfer that other nodes may follow |
+| it is small enough to be verified first | a complete holder, or the herd | a transfer, hashed |
+| most nodes have it | a complete holder | a relay, without a copy on this node |
 
-What breaks off goes on at the same offset from the next source, within the same answer. The end of what is hashed is
-held back until its digest is known to be right. Tags were resolved before (`mirror.access.tags`): all is by digest.
+When a source breaks off, the same response continues from another one (`mirror.content.resuming`).
 """
 
 from __future__ import annotations
@@ -19,25 +18,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.empty_config import find_empty_config
-from mirror.content.expected_sizes import ExpectedSizes
 from mirror.content.resuming import resuming
 from mirror.content.source import FirstOf, ObservedBody
-from mirror.content.trace import RequestTrace, What
+from mirror.content.trace import What
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
 from mirror.errors import NotFoundError, SourceError, UnavailableError
 from mirror.herd import Unshared
+from mirror.herd.read_ahead import ReadAhead
 from mirror.oci import Kind
-from mirror.transfers.early import EARLY_BYTES_MAX, RUNTIMES, EarlyFetches
 from mirror.transfers.single_flight import Shared
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
+    from collections.abc import Callable, Coroutine
     from typing import Any
 
     from mirror.content.source import Content, Request, Source
@@ -49,22 +46,18 @@ if TYPE_CHECKING:
     from mirror.transfers.single_flight import Transfers
 
 UNREADABLE_S: Final = 60.0
-"""How long the store is not asked for an object after its file broke off: the client that comes again gets the rest
-from elsewhere. More spares it a bad disk; less comes back sooner to one that only was slow."""
+"""How long the store is not asked for an object whose file could not be read. A higher value avoids a bad disk for
+longer, and a lower one returns sooner to a disk that was only slow."""
 UNREADABLE_MAX: Final = 1024
-"""Of how many objects that is known; the one that broke off first goes first."""
 
 log = logging.getLogger(__name__)
 
 
 class Pull:
-    """A `Source` made of others: the store, then `peers`, the `herd` and `upstream`. All is by digest.
+    """A `Source` made of others: the `store`, then `peers`, the `herd` and `upstream`.
 
-    `verify_all`: hash also what the runtime verifies when it commits. The small objects that a manifest lists are
-    fetched early for runtimes (`mirror.transfers.early`), unless this node `holds` them, or the client may not have
-    them: `check` raises what it would hear. For other clients `expect` is told of them. `relayed` asks members through
-    whom a registry's object came who gave it, and whether all of them said. `in_step` says which large layers to take
-    before the runtime asks. `audit` starts to verify the suspect holders of a blob that is in doubt.
+    `verify_all` also hashes the blobs that the runtime verifies. For a blob in doubt, `relayed` asks its relays for its
+    origins, and `audit` starts to verify them. `holds`, `check` and `in_step` are those of `ReadAhead`.
     """
 
     def __init__(
@@ -79,7 +72,7 @@ class Pull:
         suspicion: Quarantine | None = None,  # the former name of `quarantine`
         relayed: Callable[[str, Digest, set[str]], Coroutine[Any, Any, tuple[set[str], bool]]],
         verify_all: bool = False,
-        expect: Callable[[Request, Iterable[Digest]], None] = lambda _request, _digests: None,
+        expect: object = None,  # ignored; earlier releases pass it
         holds: Callable[[Digest], bool] = lambda _digest: True,
         check: Callable[[Request], Coroutine[Any, Any, None]] | None = None,
         in_step: InStep | None = None,
@@ -92,6 +85,7 @@ class Pull:
         self._upstream = upstream
         self._herd = herd
         self._alone = Unshared(herd)
+        self._shared = Shared(transfers, herd, self._alone)
         self._beside_store = _BesideStore(self._alone)
         self._transfers = transfers
         self._quarantine = quarantine
@@ -99,22 +93,21 @@ class Pull:
         self._audit = audit
         self._asking: dict[Digest, asyncio.Task[tuple[set[str], bool]]] = {}
         self._verify_all = verify_all
-        self._sizes = ExpectedSizes(self._expect)
-        self._on_listed = expect
-        self._holds = holds
-        self._check = check
-        self._early = EarlyFetches()
-        self._in_step = None if verify_all else in_step
+        self._ahead = ReadAhead(
+            transfers,
+            self._transfer,
+            is_shared=self._is_shared,
+            holds=holds,
+            check=check,
+            in_step=None if verify_all else in_step,
+        )
 
     async def aclose(self) -> None:
-        """Fetch nothing more that no client asked for."""
-        await self._early.aclose()
+        """Stop reading ahead."""
+        await self._ahead.aclose()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object: by the first source that has it.
-
-        A manifest that nobody has is fetched at once, for all who want it: whoever asks what it is wants it next.
-        """
+        """Describe an object. A manifest that no node has is fetched at once, because the client asks for it next."""
         if request.kind is not Kind.MANIFEST:
             known = find_empty_config(request)
             sources = FirstOf([self._store, self._peers, self._upstream])
@@ -122,124 +115,54 @@ class Pull:
         try:
             return await FirstOf([self._store, self._peers]).resolve(request)
         except (NotFoundError, UnavailableError):
-            content = await self._shared(request.in_part(None))
+            content = await self._shared.open(request.in_part(None))
             await content.body.aclose()
             return content.descriptor
 
-    def named(self, request: Request) -> None:
-        """A client was told that a tag means this manifest. A runtime that lacks it will ask for it next.
-
-        Not for one that had to log in. containerd does so anew for the manifest; spared that, it would come for the
-        layers without credentials, and lead others to a refusal.
-        """
-        is_lacking = request.user_agent.startswith(RUNTIMES) and not self._holds(request.digest)
-        if is_lacking and request.authorization is None and self._is_shared(request):
-            self._early.begin(partial(self._fetch_manifest_early, request), request.digest)
-
-    def at_hand(self, request: Request) -> Content | None:
-        """What the store has at hand, or a small blob that it lacks and that came into memory."""
-        if self._beside_store.lacks(request.digest):
-            return None
-        content = self._store.at_hand(request)
-        if content is None and request.kind is Kind.BLOB and request.range is None:
-            content = None if self._holds(request.digest) else self._transfers.at_hand(request)
-            if content is not None:
-                request.trace.note(What.ABSENT, "store")
-                self._asked(request)
-        return content
-
     async def open(self, request: Request) -> Content:
-        """Open an object: from the store, or in the way that applies."""
+        """Open an object by the module's table."""
         if (stored := find_empty_config(request) or await self._stored(request)) is not None:
             return stored
-        request = self._sizes.expected(request)
-        if request.kind is Kind.BLOB:
-            self._asked(request)
-        # What podman and its kin take they keep elsewhere, so it says nothing that this node's store does not get it.
+        request = self._ahead.sizes.expected(request)
+        self._ahead.asked(request)
+        # Clients such as podman keep their images elsewhere, so this node's store never shows their commits.
         is_seen = not request.all_or_nothing
         from_start = request.range is None or request.range.first == 0
         doubted = is_seen and self._quarantine.doubted(request.digest, from_start=from_start)
         if doubted or self._quarantine.blames_upstream(request.digest):
-            request = replace(request, past_mirrors=True)  # which may have the same wrong bytes still
+            request = replace(request, past_mirrors=True)  # they may still have the wrong bytes
         if doubted:
             await self._ask_relays(request)
             self._audit(request)
-            content = await self._in_doubt(request)
+            complete = FirstOf([self._peers, self._upstream])  # another node's transfer may have the same wrong bytes
+            content = await self._transfers.open(request, complete, complete, verify=True)
         elif self._verify_all:
-            content = await self._verified(request)
+            content = await self._transfers.open(request, self._herd, self._alone, verify=True)
+        elif self._is_shared(request) or hashed_on_its_way(request, request.size):
+            content = resuming(self._alone, request, await self._transfer(request))
         else:
-            if self._is_shared(request):
-                content = await self._shared(request)
-            elif hashed_on_its_way(request, request.size):
-                content = await self._small(request)
-            else:
-                content = await self._relayed(request)
-            content = resuming(self._alone, request, content)
+            relayed = await self._transfers.join(request) or await FirstOf([self._peers, self._shared]).open(request)
+            content = resuming(self._alone, request, relayed)
         size = content.descriptor.size
         if is_seen and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
             content.body = _Delivery(content, self._quarantine, verified=doubted or self._verify_all)
-        return await self._sizes.learn(request, content)
+        return await self._ahead.sizes.learn(request, content)
+
+    def named(self, request: Request) -> None:
+        """Accept a hint from programs written for earlier releases. A manifest is fetched when it is requested."""
+
+    def at_hand(self, request: Request) -> Content | None:
+        """For programs written for earlier releases: what the store can open without waiting."""
+        return None if self._beside_store.lacks(request.digest) else self._store.at_hand(request)
 
     def _is_shared(self, request: Request) -> bool:
         return self._store.keeps or self._herd.crowded(request)
 
-    def _asked(self, request: Request) -> None:
-        """A client asks for a blob that the store lacks."""
-        if request.user_agent.startswith(RUNTIMES):
-            self._early.asked(request.repository, request.digest, partial(self._fetch_early, request))
-            if self._in_step is not None:
-                self._in_step.asked(request.repository, request.digest, partial(self._take_along, request))
-
-    def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
-        """A manifest was given to a client, which may want what it lists."""
-        if request.user_agent.startswith(RUNTIMES):
-            self._early.expect(request.repository, sizes, partial(self._fetch_early, request))
-            if self._in_step is not None:
-                large = (digest for digest, size in sizes.items() if size > EARLY_BYTES_MAX and not self._holds(digest))
-                self._in_step.expect(request.repository, large)
-        else:
-            self._on_listed(request, [digest for digest, size in sizes.items() if size <= EARLY_BYTES_MAX])
-
-    async def _fetch_early(self, request: Request, digest: Digest) -> None:
-        """Begin a transfer of a small blob, which stays for a moment though nobody reads it."""
-        if not self._holds(digest):
-            wanted = await self._unasked(request, digest)
-            if await self._transfers.can_keep(wanted):
-                await (await self._open_unasked(wanted)).body.aclose()
-
-    async def _fetch_manifest_early(self, request: Request, digest: Digest) -> None:
-        """The same for a manifest, and then for what it lists."""
-        wanted = await self._unasked(request, digest, Kind.MANIFEST)
-        content = await self._sizes.learn(wanted, await self._open_unasked(wanted))
-        await content.body.aclose()
-
-    @asynccontextmanager
-    async def _take_along(self, request: Request, digest: Digest) -> AsyncGenerator[None, None]:
-        """Meanwhile a large blob comes into a transfer and stays there, if there is room for all of it."""
-        wanted = await self._unasked(request, digest)
-        async with AsyncExitStack() as stack:
-            if not self._holds(digest) and self._is_shared(wanted) and self._transfers.has_room(wanted):
-                content = await self._open_unasked(wanted)
-                stack.push_async_callback(content.body.aclose)
-                if not self._transfers.run_ahead(wanted):
-                    await stack.aclose()
-            yield
-
-    async def _unasked(self, request: Request, digest: Digest, kind: Kind = Kind.BLOB) -> Request:
-        """The request that the same client would make for another object. Raises what it would hear if it may not."""
-        wanted = replace(
-            request, kind=kind, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
-        )
-        wanted = self._sizes.expected(wanted)
-        if self._check is not None:
-            await self._check(wanted)
-        return wanted
-
-    async def _open_unasked(self, wanted: Request) -> Content:
-        content = await (self._shared if self._is_shared(wanted) else self._small)(wanted)
-        if content.source != "in_flight":
-            self._transfers.unread(wanted)
-        return content
+    async def _transfer(self, request: Request) -> Content:
+        if self._is_shared(request):
+            return await self._shared.open(request)
+        holder, alone = FirstOf([self._peers, self._herd]), FirstOf([self._peers, self._alone])
+        return await self._transfers.open(request, holder, alone, verify=False)
 
     async def _stored(self, request: Request) -> Content | None:
         if self._beside_store.lacks(request.digest):
@@ -253,27 +176,6 @@ class Pull:
             request.trace.note(What.UNAVAILABLE, "store")
             log.warning("the store cannot serve %s: %s", request.digest, error)
         return None
-
-    async def _in_doubt(self, request: Request) -> Content:
-        """Not from the herd: what is in flight elsewhere may be the same wrong bytes."""
-        complete = FirstOf([self._peers, self._upstream])
-        return await self._transfers.open(request, complete, complete, verify=True)
-
-    async def _verified(self, request: Request) -> Content:
-        return await self._transfers.open(request, self._herd, self._alone, verify=True)
-
-    async def _shared(self, request: Request) -> Content:
-        return await self._transfers.open(request, self._herd, self._alone, verify=False)
-
-    async def _small(self, request: Request) -> Content:
-        """A transfer, since in memory it would be there once for each request."""
-        holder, alone = FirstOf([self._peers, self._herd]), FirstOf([self._peers, self._alone])
-        return await self._transfers.open(request, holder, alone, verify=False)
-
-    async def _relayed(self, request: Request) -> Content:
-        """Whoever comes next finds complete holders too, and needs no copy of it here."""
-        shared = Shared(self._transfers, self._herd, self._alone)
-        return await self._transfers.join(request) or await FirstOf([self._peers, shared]).open(request)
 
     async def _ask_relays(self, request: Request) -> None:
         """Ask who gave what is in doubt, once; all who want it wait for that."""
@@ -295,14 +197,14 @@ class Pull:
 
 
 class _BesideStore:
-    """The source that goes on where a file of the store breaks off; so it knows which files those are."""
+    """The source that continues when a file of the store cannot be read. It remembers those files."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
         self._unreadable: OrderedDict[Digest, float] = OrderedDict()
 
     def lacks(self, digest: Digest) -> bool:
-        """Whether the store's file of an object broke off lately."""
+        """Whether the store's file of an object was unreadable a moment ago."""
         until = self._unreadable.get(digest)
         return until is not None and until > asyncio.get_running_loop().time()
 
@@ -320,7 +222,7 @@ class _BesideStore:
 
 
 class _Delivery(ObservedBody):
-    """The bytes of a large object, of which it is noted what the runtime was given, and by whom."""
+    """The body of a large blob. It reports to the quarantine what the runtime received, and from which origins."""
 
     def __init__(self, content: Content, quarantine: Quarantine, *, verified: bool) -> None:
         super().__init__(content.body)

@@ -28,9 +28,10 @@ CHUNK_BYTES = 100_000
 
 @dataclass
 class FakeRegistry:
-    """Serves `data` for any digest.
+    """Serves `data` for any digest, or only `objects` if there are some; small ones of those come from memory.
 
-    Its connections go silent at `open_until` and break at `fails_at`. Each of `failures` fails one request.
+    Its connections go silent at `open_until`, and break at `fails_at` or after `breaks_after` bytes each. Each of
+    `failures` fails one request, and `failure` fails all.
     """
 
     data: bytes = DATA
@@ -48,26 +49,43 @@ class FakeRegistry:
     first_byte_s: float = 0.01
     chunk_bytes: int = CHUNK_BYTES
     chunk_s: float = 0.0
+    objects: dict[Digest, bytes] | None = None
+    failure: SourceError | None = None
+    breaks_after: int | None = None
+
+    @property
+    def asked(self) -> list[str]:
+        """The range of each GET."""
+        return [f"GET {request.range or 'all'}" for request in self.opened]
 
     async def resolve(self, request: Request) -> Descriptor:
         await asyncio.sleep(self.first_byte_s)
-        return Descriptor(OCTET_STREAM, request.digest, len(self.data))
+        return Descriptor(OCTET_STREAM, request.digest, len(self._find(request)))
 
     async def open(self, request: Request) -> Content:
         self.opened.append(request)
         await asyncio.sleep(self.first_byte_s)
         if self.failures:
             raise self.failures.pop(0)
-        positions = request.range.resolve(len(self.data)) if request.range else range(len(self.data))
+        data = self._find(request)
+        positions = request.range.resolve(len(data)) if request.range else range(len(data))
+        is_small = self.objects is not None and self.breaks_after is None and len(positions) < 10**6
         return Content(
-            Descriptor(OCTET_STREAM, request.digest, len(self.data)),
+            Descriptor(OCTET_STREAM, request.digest, len(data)),
             positions,
-            FakeConnection(self, positions),
+            MemoryBody(data[positions.start : positions.stop]) if is_small else FakeConnection(self, positions, data),
             self.origin,
             relays=[*self.relays],
             unshared=self._count_unshared,
             only_reader=self.only_reader,
         )
+
+    def _find(self, request: Request) -> bytes:
+        if self.failure:
+            raise self.failure
+        if self.objects is not None and request.digest not in self.objects:
+            raise NotFoundError("not here")
+        return self.data if self.objects is None else self.objects[request.digest]
 
     def _count_unshared(self) -> None:
         self.unshared += 1
@@ -87,26 +105,42 @@ class FakePeer(FakeRegistry):
 
 
 @dataclass
+class FakeStore(FakeRegistry):
+    """The same as the store of a runtime, which keeps nothing that passes through the agent."""
+
+    origin: str = "store"
+    first_byte_s: float = 0.0
+    objects: dict[Digest, bytes] | None = field(default_factory=dict)
+    keeps: bool = False
+    answering_since: float | None = 0.0
+
+    async def ingest(self, request: Request, size: int) -> None:
+        return None
+
+
+@dataclass
 class FakeConnection:
     """One response of a fake: a body, and a `mirror.content.source.Stream`."""
 
     source: FakeRegistry
     positions: range
+    data: bytes
     came: int = 0
     left: bool = False
     is_closed: bool = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         source, clock = self.source, asyncio.get_running_loop().time
+        stop = min(self.positions.stop, self.positions.start + (source.breaks_after or len(self.data)))
         while (position := self.positions.start + self.came) < self.positions.stop:
-            if self.left or (source.fails_at is not None and position >= source.fails_at):
+            if self.left or position == stop or (source.fails_at is not None and position >= source.fails_at):
                 raise UnavailableError("the connection broke")
             since = clock()
             while position >= source.open_until:
                 await asyncio.sleep(0.005)
                 if self.is_closed or self.left or clock() - since > source.silence_s:
                     raise UnavailableError("the connection was silent")
-            chunk = source.data[position : min(position + source.chunk_bytes, self.positions.stop, source.open_until)]
+            chunk = self.data[position : min(position + source.chunk_bytes, stop, source.open_until)]
             await asyncio.sleep(source.chunk_s)
             self.came += len(chunk)
             source.given = max(source.given, position + len(chunk))

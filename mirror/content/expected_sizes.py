@@ -1,10 +1,9 @@
-"""How large the objects of an image are, as its manifest says: a source that tells of another size is left at once.
+"""The sizes that manifests state for their objects. A source that reports another size is rejected at once.
 
-A manifest passes through here before the runtime asks for what it lists, and is verified, while the size of a layer is
-only what its source says. A registry or cache that has the beginning of a layer, and takes that for the whole, would
-cost a pull: the runtime finds out when all has come.
+A manifest is verified, while the size of a layer is only what its source says. A registry or cache with a truncated
+layer would otherwise fail the pull, because the runtime finds out only at the end.
 
-What a manifest says counts in its own repository alone: others may list the same digest with a wrong size.
+A size applies only in the manifest's own repository: another one may list the same digest with a wrong size.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ if TYPE_CHECKING:
     from mirror.oci import Repository
 
 SIZES_MAX: Final = 16384
-"""Sizes remembered, about 5 MB; the one that was learnt first goes first."""
+"""About 5 MB. The oldest size is dropped first."""
 _IMAGE_TYPES: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
 
 
 class ExpectedSizes:
-    """The sizes that manifests gave. `expect` is told what a client will ask for next: what an image lists."""
+    """Remembers sizes. `expect` is called with the objects of each image, which the client will ask for next."""
 
     def __init__(self, expect: Callable[[Request, Mapping[Digest, int]], None]) -> None:
         self._expect = expect

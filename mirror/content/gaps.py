@@ -1,37 +1,33 @@
-"""An object that comes in pieces, in any order, into the file of a transfer.
+"""The piece map of a transfer: which parts of its file are filled, when a blob arrives in any order.
 
-What is there from the first byte on is *written*, as of every file (`mirror.content.incoming_file`); its readers know
-nothing of gaps. What lies beyond the first gap is known here. It is for others that take pieces, and becomes written
-when the gap closes.
+Readers see only the bytes before the first gap (`IncomingFile.written`). The pieces behind it are known here. They are
+served to nodes that download pieces too, and count as written when the gap closes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 from typing import TYPE_CHECKING, Protocol
 
-from mirror.content.pieces import GapsPiece
-from mirror.oci import ByteRange
+from mirror import released
 from mirror.swarm.pieces import Arrival, Pieces
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import AsyncGenerator, Callable, Sequence
+    from collections.abc import Callable, Sequence
 
-    from mirror.content.pieces import Piece
-    from mirror.content.source import Body, Content, Request, Source
+__getattr__ = released.names_of(__name__)
 
 
 class GapFile(Protocol):
-    """The file, as far as gaps go; see `mirror.stores.Ingest`."""
+    """What a piece map needs from its file; see `mirror.stores.Ingest`."""
 
     async def put(self, chunk: bytes, position: int) -> None:
         """Write bytes beyond what is written. Raises `OSError`."""
         ...
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what has come on a connection."""
+        """The same with the bytes that have arrived on a connection."""
         ...
 
 
@@ -39,45 +35,45 @@ class Gaps:
     """The pieces of an object of `size` bytes, and the file that they go into."""
 
     wanted = False
-    """Whether many want it: then it is better taken in pieces than as a stream of one member."""
+    """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
 
     def __init__(self, file: GapFile, size: int) -> None:
         self.file = file
         self.pieces = Pieces(size)
         self.closed = False
         self.in_order = False
-        """Whether a source gives the rest in order now: nobody is asked for pieces."""
+        """Whether a stream delivers the rest now, so that no peer is asked for pieces."""
         self.on_wanted: Callable[[], None] = lambda: None
         self.sources: dict[int, str] = {}
-        """Which member gives each piece that comes now."""
+        """The peer that sends each piece that is arriving."""
         self.givers: dict[int, Sequence[str]] = {}
-        """Who had each piece first, as whoever gave it says."""
+        """The origins of each piece, as its sender reports them."""
         self.relays: set[str] = set()
-        """Who gave pieces that others had before."""
+        """The peers that passed on pieces of other origins."""
         self.tasks: set[asyncio.Task[None]] = set()
-        """Those that put something into the file."""
+        """The tasks that write pieces."""
         self.writing = asyncio.Lock()
-        """Whoever puts something into the file holds it: the kernel lets one write at a time, and others spin."""
+        """Held during each write: the kernel allows one at a time, and other threads would spin."""
         self._changed = asyncio.Event()
 
     @property
     def reached(self) -> int:
-        """How many bytes are there from the first on, also of a piece that is still coming."""
+        """The position of the first missing byte."""
         pieces = self.pieces
         return min(self._has(pieces.first), pieces.size)
 
     @property
     def come(self) -> int:
-        """How many bytes are there from the first on, in whole pieces; without the last, so that something is left."""
+        """The start of the first incomplete piece, or of the last piece: a request for the rest is never empty."""
         pieces = self.pieces
         return min(pieces.first, pieces.count - 1) * pieces.piece_bytes
 
     def has(self, position: int) -> int:
-        """Up to where the bytes from `position` on are there, within its piece."""
+        """The position of the first missing byte from `position` on, or the end of that piece."""
         return max(position, self._has(position // self.pieces.piece_bytes))
 
     def written(self, size: int) -> None:
-        """So many bytes are there from the first on, which come in order."""
+        """A stream has written the first `size` bytes."""
         pieces = self.pieces
         while not pieces.whole:
             piece, have = pieces.first, size - pieces.first * pieces.piece_bytes
@@ -93,22 +89,22 @@ class Gaps:
         self.ring()
 
     def want(self) -> None:
-        """Others want it as well, and have no source that gives it to them in order."""
+        """Other nodes want the blob too, and no peer streams it to them."""
         if not self.wanted:
             self.wanted = True
             self.on_wanted()
 
     def ring(self) -> None:
-        """More is there, or it ended."""
+        """Wake the tasks in `changed`."""
         event, self._changed = self._changed, asyncio.Event()
         event.set()
 
     async def changed(self) -> None:
-        """Wait until more is there, or it ended."""
+        """Wait until more bytes have arrived, or the download has ended."""
         await self._changed.wait()
 
     async def stop(self, *, for_good: bool = False) -> None:
-        """Let nobody put anything into the file, until `resume`."""
+        """Stop writing pieces until `resume`."""
         self.in_order = True
         if for_good:
             self.closed, self.on_wanted = True, lambda: None  # it refers to a response, and that to this
@@ -131,36 +127,3 @@ class Gaps:
             return start + (pieces.size_of(piece) if piece < pieces.count else 0)
         arrival = pieces.coming.get(piece)
         return start + int(arrival.have) if arrival else start
-
-
-async def open_rest(source: Source, request: Request) -> Content:
-    """Open the rest of an object where it is given in order, without what came in pieces since the request was made."""
-    start, gaps = request.range.first if request.range else 0, request.gaps
-    if gaps is None or gaps.come <= start:
-        return await source.open(request)
-    come = gaps.come
-    content = await source.open(request.in_part(ByteRange.starting_at(come)))
-    if content.positions and content.positions.start == come:
-        content.body = _Rest(GapsPiece(gaps, come - start), content.body)
-        content.positions = range(start, content.positions.stop)
-        content.only_reader = False  # it is not for a client, but for the file
-    return content
-
-
-class _Rest:
-    """What is in the file already, and then the bytes of a body."""
-
-    def __init__(self, come: GapsPiece, body: Body) -> None:
-        self._come = come
-        self._body = body
-
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes in order."""
-        yield self._come
-        async with aclosing(self._body.pieces()) as pieces:
-            async for piece in pieces:
-                yield piece
-
-    async def aclose(self) -> None:
-        """Release the source."""
-        await self._body.aclose()

@@ -1,8 +1,7 @@
-"""A file that an object is being put into: the one place that knows which of its bytes are right.
+"""The file that a blob is written to. Only this class knows which of its bytes are valid: the first `written`.
 
-Those are the first `written`. Each byte goes to its own offset, whatever was tried there before, and wherever the
-file's own position is, which readers' descriptors share. A write that fails in any way ends the file: what is `written`
-can still be read, and nothing is added any more. Only a connection that fails before it gave anything changes nothing.
+Every write names its offset, because the readers' descriptors share the file position. After a failed write the valid
+bytes can still be read, but nothing is added. A connection that fails before it delivers a byte changes nothing.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ READ_BYTES: Final = 1024 * 1024
 
 
 class IncomingFile:
-    """The file that `make` makes for the first byte. It is hashed as it comes when `digest` is given.
+    """`make` creates the file for the first byte. With a `digest`, the bytes are hashed as they arrive.
 
-    `prepare(file, start, stop)` is called before bytes are put there; it may raise `NoRoomError`. All methods may
-    block, and are for threads; one at a time does something.
+    `prepare(file, start, stop)` is called before each write, and may raise `NoRoomError`. All methods may block, so
+    they are for threads.
     """
 
     def __init__(
@@ -65,22 +64,22 @@ class IncomingFile:
             return length
 
     def skip(self, position: int) -> None:
-        """Begin here: what lies before it is not wanted. Only for a file that is not hashed."""
+        """Start at `position`, because no reader needs the bytes before it. Only for a file that is not hashed."""
         assert self._hash is None, "all of it is hashed"
         self.written = position
 
     def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond what is `written`, which they are not before `extend`. Raises `NoRoomError`."""
+        """Write bytes behind a gap. They count as `written` only after `extend`. Raises `NoRoomError`."""
         with self._apart(position, len(chunk)) as file:
             write_all(file, chunk, position)
 
     def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what has come on a connection; several may do so at a time, in different places."""
+        """The same from a connection. Several threads may do this at once, at different positions."""
         with self._apart(position, wanted) as file:
             return splice(connection, wanted, file, position)
 
     def extend(self, stop: int) -> None:
-        """What was put there is written now, up to `stop`. It is read once more if it is to be hashed."""
+        """Count the bytes up to `stop` as written. If the file is hashed, this reads them back."""
         with self._adding() as file:
             if self._hash is not None:
                 _hash_part(file, self.written, stop, self._hash)
@@ -98,7 +97,7 @@ class IncomingFile:
             yield None if self._ended or self._file is None else self._file.fileno()
 
     def finish(self) -> str:
-        """Add nothing any more; the digest of what was written, in hex, or "" when that is not known."""
+        """Close the file. Returns the digest of the written bytes in hex, or "" if it is unknown."""
         with self._lock:
             try:
                 if self._ended or self._hash is None or self._digest is None:
@@ -122,7 +121,7 @@ class IncomingFile:
 
     @contextmanager
     def _apart(self, position: int, length: int) -> Iterator[int]:
-        """The file by a descriptor of its own, for what others need not wait for, nor the end of the file."""
+        """A separate descriptor, so that the write holds no lock and survives `finish`."""
         with self._lock:
             if self._ended:
                 raise NoRoomError("it was given up")
@@ -144,7 +143,7 @@ class IncomingFile:
             try:
                 yield self._open().fileno()
             except BaseException as error:
-                # A connection that failed gave nothing, or what it gave was written.
+                # If the connection failed, all that it delivered was written.
                 if isinstance(error, NoRoomError) or not isinstance(error, OSError):
                     self._end()
                 raise

@@ -1,12 +1,11 @@
-"""What a body is made of: pieces, which whoever consumes them moves in the best way it has.
+"""What a body is made of: pieces, which the consumer moves in the best way it has.
 
-A piece is bytes in memory, a part of a file, or bytes that are still to come from a connection; or, only for those who
-asked with `Request.gaps`, bytes that come into their own file. A server that can
-moves the last two without reading them (`mirror.server.zero_copy`); everybody else reads them with `read_piece`.
+A piece is bytes in memory, a part of a file, bytes that will arrive on a connection, or bytes that arrive in the
+consumer's own file (only with `Request.gaps`). The zero-copy server moves files and connections without reading them
+(`mirror.server.zero_copy`). Other consumers use `read_piece`.
 
-The consumer sets `sent` to how far it got, and then asks for the next piece. So the body's generator, when it is
-resumed, sees whether its source broke off (`sent < length`) and where. A consumer whose own client is gone does not
-resume the generator but closes it.
+The consumer sets `sent` to how far it got, and then asks for the next piece. The body's generator then sees whether
+its source broke off (`sent < length`), and where. A consumer whose own client is gone closes the generator instead.
 """
 
 from __future__ import annotations
@@ -38,12 +37,8 @@ NOT_KEPT: Final = "its bytes are kept no longer"
 class FilePiece:
     """`length` bytes of a file from `start` on. The descriptor is the body's, open until the body is closed.
 
-    `is_kept` tells whether they are all there still: it is asked after each read into memory, and before each call that
-    moves some, both on the event loop.
-
-    `more` is for a consumer that has moved all of a piece whose file grows, and would like to go on with it. It adds
-    what has come to `length`, and returns how much that is; None when the piece ends here. After 0 it calls the
-    function that it was given when it is worth asking again, on the event loop.
+    `is_kept` says whether the bytes are still there. The consumer calls it on the event loop, after each read into
+    memory and before each call that moves bytes. `more` is ignored; earlier releases pass it.
     """
 
     descriptor: int
@@ -73,13 +68,13 @@ class SocketPiece:
 
 @dataclass(slots=True)
 class GapsPiece:
-    """The rest of an object, of `length` bytes, which others put into the consumer's file in any order."""
+    """The rest of an object, of `length` bytes, which other tasks write into the consumer's file in any order."""
 
     gaps: Gaps
     length: int
     sent: int = 0
     failure: str = ""
-    """Why nothing more comes, in words for a log; it is told by `gaps`."""
+    """Why no more pieces arrive, in words for a log."""
 
 
 Piece = bytes | FilePiece | SocketPiece | GapsPiece
@@ -91,7 +86,7 @@ def moved(piece: Piece) -> int:
 
 
 async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
-    """Any piece as chunks of bytes, for those who need to see them; `sent` counts the chunks taken.
+    """Read a piece as chunks of bytes. `sent` counts the chunks that were taken.
 
     Ends early, with `failure` set, when the source does: the body's generator finds out when it is resumed.
     """

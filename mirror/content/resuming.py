@@ -6,9 +6,11 @@
 | breaks off, or is a peer that is too slow | opens the rest elsewhere, `RESUMES_MAX` times at most |
 | is the registry, and is silent for `SILENCE_S` | keeps that connection until another source delivers bytes |
 | is a peer that waits for the registry, and times out | retries until a source delivers bytes |
+| starts behind pieces that arrived while it was opened | passes those pieces on first |
+| has no replacement | raises `NoSourceLeftError`; `retry` continues with another client's credentials |
 
-The last two rules make a pull as patient as one without a mirror. TCP carries an open connection over a short loss of
-the uplink, but a runtime that has to open a new one during that time fails its pull.
+The rules for silence make a pull as patient as one without a mirror. TCP carries an open connection over a short loss
+of the uplink, but a runtime that has to open a new one during that time fails its pull.
 """
 
 from __future__ import annotations
@@ -20,11 +22,19 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.content import streamed_body
-from mirror.content.pieces import moved
+from mirror.content.pieces import GapsPiece, moved
 from mirror.content.source import MemoryBody
 from mirror.content.throughput import Rating, ThroughputWatch, below_floor
 from mirror.content.trace import What
-from mirror.errors import CorruptError, LeftBehindError, NoBodyError, NoSourceLeftError, SourceError, UnavailableError
+from mirror.errors import (
+    CorruptError,
+    LeftBehindError,
+    NoBodyError,
+    NoSourceLeftError,
+    SourceError,
+    UnavailableError,
+    UnusableError,
+)
 from mirror.oci import ByteRange
 
 if TYPE_CHECKING:
@@ -45,11 +55,15 @@ CHECK_S: Final = 1.0
 """How often progress is checked, and the pause between two attempts to replace a silent source."""
 
 
-def resuming(source: Source, request: Request, content: Content) -> Content:
-    """Make the body of `content` continue from `source`. A body in memory or of unknown length stays as it is."""
+def resuming(source: Source, request: Request, content: Content, start: int | None = None) -> Content:
+    """Make the body of `content` continue from `source`. A body in memory or of unknown length stays as it is.
+
+    `start` is where the consumer stands, if that may be before the content's first byte (`Request.behind_pieces`).
+    """
     if content.positions and not isinstance(content.body, MemoryBody):
-        content.body = ResumingBody(source, request, content, content.positions)
-        content.successor, content.resumes = None, True
+        positions = content.positions if start is None else range(start, content.positions.stop)
+        content.body = ResumingBody(source, request, content, positions)
+        content.positions, content.successor, content.resumes = positions, None, True
     return content
 
 
@@ -70,10 +84,13 @@ class ResumingBody:
         self._replacement: Content | None = None
         self._no_replacement = ""  # why the search for one has ended
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Piece, None]:  # noqa: C901, PLR0912
         """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
         while True:
             current, rest = self._current, None
+            if self._request.gaps is not None and current.positions and self._position < current.positions.start:
+                yield GapsPiece(self._request.gaps, current.positions.start - self._position)
+                self._position = current.positions.start
             watch = ThroughputWatch(self._position, current.judge or below_floor, current.body.aclose)
             # A slow registry has no alternative, and a body that resumes by itself has its own watch.
             watches = current.holder and self._resumes_left and not current.resumes
@@ -108,10 +125,14 @@ class ResumingBody:
                 self._current = rest or current  # so that `aclose` finds it, whatever was raised
             if rest is None:
                 return
-            self._silence = (self._position, 0.0)
-            self._content.lineage = rest.lineage
-            self._note_origins()
+            self._continue_with(rest)
             await current.body.aclose()
+
+    async def retry(self, source: Source, request: Request) -> None:
+        """After `NoSourceLeftError` and `aclose`, open the rest for another client. Raises as `source` does."""
+        self._source, self._request = source, request
+        self._resumes_left, self._no_replacement, self._piece = RESUMES_MAX, "", None
+        self._continue_with(await self._open_rest())
 
     async def aclose(self) -> None:
         """Release the sources."""
@@ -120,6 +141,17 @@ class ResumingBody:
             await self._stop_replacing()
         finally:
             await self._current.body.aclose()
+
+    def _continue_with(self, rest: Content) -> None:
+        self._current, self._silence = rest, (self._position, 0.0)
+        self._content.lineage = rest.lineage
+        self._note_origins()
+
+    def _fits(self, rest: Content) -> bool:
+        """Whether a response starts where the consumer stands, or behind pieces that the consumer has."""
+        latest = max(self._position, self._request.gaps.come if self._request.gaps else 0)
+        positions = rest.positions or range(0)
+        return self._position <= positions.start <= latest and positions.stop == self._stop
 
     async def _successor(self) -> Content | None:
         successor = self._current.successor
@@ -130,7 +162,7 @@ class ResumingBody:
         self._stop_checking()
         rest, self._replacement = self._replacement, None
         await self._stop_replacing()
-        if rest is not None and rest.positions == range(self._position, self._stop) and self._resumes_left:
+        if rest is not None and self._fits(rest) and self._resumes_left:
             self._resumes_left -= 1
             return rest
         if rest is not None:
@@ -156,21 +188,24 @@ class ResumingBody:
         was_waiting = current.origin == "peer" and self._is_silent() and not watch.left
         return await (self._reopen_patiently() if was_waiting else self._reopen())
 
-    async def _reopen(self) -> Content:
-        size, positions = self._content.descriptor.size, range(self._position, self._stop)
+    async def _open_rest(self) -> Content:
+        size = self._content.descriptor.size
         part = ByteRange(self._position, None if self._stop == size else self._stop - 1)
+        rest = await self._source.open(replace(self._request, range=part, size=size))
+        if not self._fits(rest):
+            await rest.body.aclose()
+            raise UnusableError(f"a source sent {rest.positions} instead of the bytes from {self._position} on")
+        self._request.trace.note(What.RESUMED, rest.origin, rest.holder)
+        return rest
+
+    async def _reopen(self) -> Content:
         try:
             async with asyncio.timeout(REOPEN_S_MAX):
-                content = await self._source.open(replace(self._request, range=part, size=size))
+                return await self._open_rest()
         except SourceError as error:
             raise NoSourceLeftError(f"no other source can continue: {error}") from error
         except TimeoutError as error:
             raise NoSourceLeftError(f"no other source answered within {REOPEN_S_MAX:g} s") from error
-        if content.positions != positions:
-            await content.body.aclose()
-            raise UnavailableError(f"a source sent {content.positions} instead of the bytes from {positions.start} on")
-        self._request.trace.note(What.RESUMED, content.origin, content.holder)
-        return content
 
     async def _reopen_patiently(self) -> Content:
         """Retry while no source can be reached.

@@ -1,12 +1,11 @@
-"""Brings what comes on a connection into a file.
+"""Moves bytes from a connection into a file.
 
-`receive` and `splice` block for some milliseconds, so they are for threads; the others are for the event loop. It would
-be woken for every few packets, and each wake-up, with a turn of a thread and one of each reader, costs more than the
-bytes. So the kernel is told to wake it for many bytes, or for what has come within some milliseconds; a thread takes
-that, and goes on taking while much comes. No thread waits for a source that is slow.
+Waking the event loop, a thread and each reader for every few packets would cost more than the bytes. So the kernel
+wakes the loop only when many bytes have arrived, or after a short time. A thread then moves them, and continues while
+they arrive fast. No thread waits for a slow source. `receive`, `splice` and `write_all` block, and are for threads.
 
-Bytes that are to be hashed pass through a buffer that stays in the cache; all others are moved by splice(2),
-which copies them once less.
+Bytes that are hashed pass through a buffer that fits into the CPU cache. All others are moved by splice(2), which saves
+one copy.
 """
 
 from __future__ import annotations
@@ -27,35 +26,34 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
 BATCH_BYTES: Final = 4 * 1024 * 1024
-"""The most that one call takes: what readers wait for at full speed."""
+"""The most that one call moves. At full speed, readers wait for this much."""
 BATCH_S: Final = 0.02
-"""The longest that one call takes, but for the disk."""
+"""The longest that one call takes, unless the disk is slow."""
 GATHER_BYTES: Final = 1024 * 1024
 GATHER_S: Final = 0.2
-"""A thread is called when so much has come, or when anything has after about this time: a byte is that late at each
-node that it passes, but for the first and the last ones (`worth_waking`). On slow links the CPU goes by wake-ups and
-not by bytes: 0.03 s costs three times as much at 50 Mbit/s."""
+"""A thread starts when so many bytes have arrived, or any after about this time. Each node delays a byte by that much,
+except at the start and end of a blob (`worth_waking`). At 50 Mbit/s, 0.03 s would cost three times the CPU."""
 GATHER_BYTES_MIN: Final = 64 * 1024
 PAUSE_S: Final = 0.001
 PAUSE_BYTES_MIN: Final = 128 * 1024
-"""A pause of a thread is worth it when so much came in the one before: from a gigabit a second on."""
+"""A thread pauses for more bytes only if this much arrived during its last pause, which takes 1 Gbit/s."""
 FIRST_PAUSE_BYTES_MIN: Final = GATHER_BYTES // 2
-"""Before the first pause it has to be more, for that was gathered."""
+"""The first pause needs more, because those bytes had more time to arrive."""
 BUFFER_BYTES: Final = 256 * 1024
 PIPE_BYTES: Final = 1024 * 1024
-"""What a pipe holds that is made for one call. That takes 3 us, nothing beside the bytes of a call; and there are no
-more at a time than threads, 32 at most, which is half of what a user may have (see `mirror.server.pipes`)."""
+"""The size of the pipe that each call creates, which takes 3 us. With at most 32 threads, the pipes stay within half of
+the kernel's limit for one user (pipe(7), `pipe-user-pages-soft`)."""
 
 T = TypeVar("T")
 _local = threading.local()
 
 
 class NoRoomError(OSError):
-    """The file takes no more. What of the last bytes is in it is not known."""
+    """The file accepts no more bytes. It is unknown how much of the last write it has."""
 
 
 def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview], None]) -> int:
-    """Give what comes, at most `wanted` bytes, to `write` in parts; how many came, 0 at the end of the stream.
+    """Pass up to `wanted` bytes to `write`, in parts. Returns their number, and 0 at the end of the stream.
 
     `write` is done with a part when it returns. Raises `BlockingIOError` when nothing came, another `OSError` when the
     connection failed before anything came, and what `write` raises.
@@ -75,7 +73,7 @@ def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview]
 
 
 def splice(connection: socket.socket, wanted: int, file: int, position: int) -> int:
-    """Put what comes, at most `wanted` bytes, into a file (a descriptor) from `position` on; else as `receive`.
+    """As `receive`, but into a file descriptor from `position` on.
 
     Raises `NoRoomError` when the file does not take it. Without a descriptor for a pipe the bytes are read and written.
     """
@@ -130,10 +128,7 @@ async def readable(connection: socket.socket, wanted: int, silence_s: float, gat
 
 @contextlib.contextmanager
 def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S) -> Iterator[None]:
-    """Meanwhile a connection is readable from `size` bytes on, and after about `gather_s` from one.
-
-    `wake` is `wake_for` with that connection.
-    """
+    """Within the block, `wake` (a `wake_for`) waits for `size` bytes, and after about `gather_s` for one."""
     wake(size)
     later = asyncio.get_running_loop().call_later(to_tick(gather_s), wake, 1)  # one wake-up for all connections
     try:
@@ -144,7 +139,7 @@ def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S
 
 
 def worth_waking(came: int, left: int) -> int:
-    """For how many bytes of an object to wake: fewer at both ends, so that who follows begins and ends soon after."""
+    """How many bytes to wait for: fewer at both ends of a blob, so that a follower starts and ends soon after."""
     return min(left, GATHER_BYTES, max(GATHER_BYTES_MIN, min(came, left) // 2))
 
 
@@ -154,9 +149,9 @@ def wake_for(connection: socket.socket, size: int) -> None:
 
 
 async def finished(work: Coroutine[None, None, T]) -> T:
-    """Do work that a thread does with a connection; it is done when this ends, even by a cancellation.
+    """Run `work` to its end, even if the caller is cancelled.
 
-    Else the connection would be closed, and its number be another's, under the thread.
+    Otherwise a connection could be closed, and its descriptor reused, while a thread still uses it.
     """
     working = asyncio.ensure_future(work)
     try:
@@ -178,7 +173,7 @@ def write_all(file: int, part: bytes | memoryview, position: int) -> None:
 
 
 def _take_all(wanted: int, take: Callable[[int], int]) -> int:
-    """Let `take` take until there is no more to be had now. What fails after the first bytes will have ended later."""
+    """Call `take` until no more bytes are ready. A failure after the first bytes is left to the next call."""
     taken, worth_pause, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
     while taken < wanted:
         try:

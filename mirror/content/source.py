@@ -1,10 +1,10 @@
 """One interface for content: the local store, the peers and the upstream registry answer the same two questions.
 
-- `resolve`: which object is meant? (a HEAD; answered by a `Descriptor`)
-- `open`: give me its bytes, or a range of them. (a GET; answered by a `Content`)
+- `resolve`: which object does a reference name? (a HEAD, answered by a `Descriptor`)
+- `open`: what are its bytes, or a range of them? (a GET, answered by a `Content`)
 
-Policy is a source made of other sources: `FirstOf` here, `mirror.pull.Pull` above it. No source knows HTTP's
-server side; `mirror.registry.endpoints` alone does.
+Policy is a source made of other sources, such as `FirstOf` and `mirror.pull.Pull`. Only `mirror.registry` knows the
+server side of HTTP.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 from mirror.content.pieces import FilePiece, moved, read_piece
 from mirror.content.trace import RequestTrace
 from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import Digest
+from mirror.oci import ByteRange, Digest
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
@@ -25,24 +25,25 @@ if TYPE_CHECKING:
     from mirror.content.gaps import Gaps
     from mirror.content.pieces import Piece
     from mirror.content.throughput import RateJudge
-    from mirror.oci import ByteRange, Descriptor, Kind, Reference, Repository
+    from mirror.oci import Descriptor, Kind, Reference, Repository
 
 
-@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to make
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
 class Request:
     """What a client wants: an object of a repository by tag or digest, whole or in part.
 
-    `authorization` is the client's own header. It goes to the registry named by the repository and to nobody
-    else, so it is kept out of every representation. `left_out` names members that are not to be asked again: they
-    began this answer, and broke off, or were left for being `slow`. `all_or_nothing` tells that the client takes a
-    whole image from whoever gives its manifest. `size` is how many bytes the object has to have, where that is known.
-    `protection` is what the member that asks keeps to, in its own words (`mirror.cluster.protection`).
-    `hashes` tells that whoever asks hashes what comes, so that a source need not read a small blob whole before it
-    gives the first byte. `missed` names the members that were asked and did not give it, so that the next source passes
-    them over; all copies of a request share it. `past_mirrors` tells that the registry itself is to be asked, and none
-    of its mirrors. `user_agent` is the client's name, which a registry may want to know. `gaps` are those of the file
-    that whoever asks puts the object into: it takes pieces in any order. `slot_at` names a holder at which this node
-    has an upload slot for the object already. What is done for the request is noted in its `trace`.
+    | field | meaning |
+    |---|---|
+    | `authorization` | the client's header; it goes only to the repository's registry, and into no log |
+    | `left_out`, `slow` | the peers that broke off during this response, and those of them that were only slow |
+    | `missed` | the peers that were asked in vain; all copies of a request share the set |
+    | `all_or_nothing` | the client takes a whole image from the server that sends its manifest (podman) |
+    | `size` | the object's size by its manifest, if known |
+    | `hashes` | the caller hashes the bytes, so the source need not verify a small blob first |
+    | `past_mirrors` | ask the registry itself, and none of its mirrors |
+    | `protection` | the registries that the asking peer protects (`mirror.cluster.protection`) |
+    | `gaps` | the piece map of the caller's file: the caller accepts pieces in any order |
+    | `slot_at` | a holder at which this node already has an upload slot for the object |
     """
 
     repository: Repository
@@ -76,15 +77,21 @@ class Request:
         return self.trace
 
     def by_digest(self, digest: Digest) -> Request:
-        """The same request for the object that its tag was found to mean."""
+        """The same request for the digest that its tag resolved to."""
         return replace(self, reference=digest)
 
     def in_part(self, part: ByteRange | None) -> Request:
         """The same request for another part of the object."""
         return replace(self, range=part)
 
+    def behind_pieces(self) -> Request:
+        """The same request for the rest of a blob, without the pieces that have arrived since it was made."""
+        if self.gaps is None or self.gaps.come <= (self.range.first if self.range else 0):
+            return self
+        return self.in_part(ByteRange.starting_at(self.gaps.come))
+
     def without(self, members: Iterable[str], slow: Iterable[str] = ()) -> Request:
-        """The same request for others than these members, of which some were only `slow`."""
+        """The same request, which avoids these members. Those in `slow` were only slow."""
         return replace(self, left_out=self.left_out.union(members), slow=self.slow.union(slow))
 
 
@@ -108,29 +115,30 @@ class Stream(Protocol):
 
     @property
     def came(self) -> int:
-        """How many bytes are here, also while the consumer takes a piece."""
+        """How many bytes have arrived, also while the consumer takes a piece."""
         ...
 
     def leave(self) -> None:
-        """Let it break off here, which is not the peer's fault."""
+        """End the response here, without blaming the peer."""
         ...
 
 
 @dataclass(slots=True)
 class Content:
-    """An open object: what it is, which part of it is given (`positions`), by whom, and the bytes.
+    """An open object: its descriptor, the positions that the body covers, and where the bytes come from.
 
-    `positions` is None when the source did not tell the object's size (then the body is the whole object).
-    `origin` is one of `store`, `peer`, `upstream`; `holder` names the member for `peer`, `zone` where that is.
-    `source` is what it counts as: the origin, but `in_flight` when another request here began to fetch it, and
-    `peer_in_flight` when the peer is itself still fetching it. `givers` are all who gave a part of the bytes: it grows
-    when a body goes on from another source. `lineage` names the members through which the bytes come, nearest first,
-    and `relays` those through which any of them came that did not give them: it grows likewise.
-    `judge` decides when the source is too slow, where more is known than the floor rate. `unshared` is to be called
-    when others cannot follow what was opened for them as well. `only_reader`: the source has the whole object and
-    gives it to nobody else at the moment, so nobody is expected to follow. `stream` is what the body begins with.
-    `successor` and `resumes` belong to the resume loop (`mirror.content.resuming`): given the position that the body
-    has reached, the successor returns a better source for the rest, or None; `resumes` says that the loop runs already.
+    | field | meaning |
+    |---|---|
+    | `positions` | None if the source did not report the size; the body is then the whole object |
+    | `origin` | `store`, `peer` or `upstream`; for a peer, `holder` is its name and `zone` its zone |
+    | `source` | the label in metrics: the origin, `in_flight` (a shared transfer) or `peer_in_flight` (a peer's) |
+    | `givers`, `relays` | the origins of the bytes, and the peers that passed them on; both grow on a resume |
+    | `lineage` | the peers that the bytes pass through now, nearest first |
+    | `unshared` | to be called when other nodes cannot follow this response; it releases the leases |
+    | `only_reader` | the holder serves the blob to no other node, so no follower is expected |
+    | `stream` | the connection to the peer, if the body starts with one |
+    | `successor` | given the position reached, returns a better source for the rest, or None |
+    | `resumes` | the body is a resume loop already (`mirror.content.resuming`) |
     """
 
     descriptor: Descriptor
@@ -171,8 +179,9 @@ class Source(Protocol):
     async def open(self, request: Request) -> Content:
         """Open an object or the part of it that `request.range` names. Raises `SourceError`.
 
-        The first bytes are at hand when this returns: whoever answers a client can still choose another source
-        until then. Positions are empty when the range lies outside the object (416).
+        This returns when the first bytes have arrived, so until then the caller can still choose another source. The
+        positions are empty when the range lies outside the object (416). With `request.gaps` they may start behind
+        the pieces that have arrived meanwhile.
         """
         ...
 
@@ -192,7 +201,7 @@ class FileBody:
     descriptor: int
     positions: range
     broke_off: Callable[[], None] = lambda: None
-    """Is called when the file gives less than it should."""
+    """Called when the file cannot be read to its end."""
     closed: bool = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
@@ -230,7 +239,7 @@ class MemoryBody:
 
 
 def part_in_memory(data: bytes, request: Request) -> tuple[range, MemoryBody]:
-    """What a request wants of an object whose bytes are all here: their positions, and the bytes."""
+    """The positions and the bytes that a request wants of an object in memory."""
     positions = request.range.resolve(len(data)) if request.range else range(len(data))
     return positions, MemoryBody(data[positions.start : positions.stop])
 
@@ -284,7 +293,7 @@ class FirstOf:
         self._sources = tuple(sources)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """The first descriptor that a source gives."""
+        """Resolve at the first source that can."""
         failure: UnavailableError | None = None
         for source in self._sources:
             try:
@@ -296,7 +305,7 @@ class FirstOf:
         raise failure or NotFoundError(f"no source has {request.reference}")
 
     async def open(self, request: Request) -> Content:
-        """The first content that a source gives."""
+        """Open at the first source that can."""
         failure: UnavailableError | None = None
         for source in self._sources:
             try:

@@ -1,12 +1,11 @@
-"""What became of a request: told once, by the parts that act on it, to those who watch.
+"""What happened to a request. Metrics, the log line of each pull and the page of recent pulls are all made from this.
 
-A *trace* goes with each request (`source.Request.trace`). Whoever leaves a source for another one, asks a second one,
-or goes on from elsewhere, notes that as a *step*. An *answer* is what the client got: its status, the content, how
-much of it and how fast. The HTTP edge tells of both (`Observer`); metrics, the log line of each pull
-and the page of recent pulls are all made of them, and of nothing else.
+Each request carries a *trace*. Code that leaves a source, asks a second one or resumes adds a *step* to it. A
+`ResponseRecord` is what the client got: the status, the content, how much of it and how fast. The HTTP edge reports
+both to an `Observer`.
 
-A trace's id follows the pull from node to node, in the header `Skvaller-Request`. It is advice: whoever is let in may
-choose it, so it is taken only if it is short and plain.
+A trace's id follows the pull from node to node, in the header `Skvaller-Request`. A client may choose it, so it is
+accepted only if it is short and plain.
 """
 
 from __future__ import annotations

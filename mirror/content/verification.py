@@ -1,12 +1,11 @@
-"""Right bytes before the first one goes out: small objects from elsewhere are read whole and hashed.
+"""Verifies small objects from a peer or a registry before their first byte goes to the runtime.
 
-An object of at most `VERIFY_FIRST_BYTES_MAX` that comes from a peer or a registry is verified before its first byte
-goes to the runtime, so a corrupt source is simply replaced by another one. A larger object streams; the runtime
-verifies it when it commits, as ever. Of a blob whose size neither its source nor its manifest tells, so much is read
-first, for `SIZED_S` at most: it may end within that.
+A corrupt source is then simply replaced by another one. An object above `VERIFY_FIRST_BYTES_MAX` streams, and the
+runtime verifies it when it commits. A blob of unknown size is read up to that limit, for at most `SIZED_S`, in case it
+turns out to be small.
 
-A small blob in flight is hashed where it is put while it comes (`mirror.transfers.transfer`), not before: else it would
-come to each node of a herd only when the one before had all of it.
+A transfer hashes a small blob itself while it arrives (`Request.hashes`). Otherwise each node of a chain would get the
+blob only after the previous node had all of it.
 """
 
 from __future__ import annotations
@@ -32,20 +31,17 @@ VERIFY_FIRST_BYTES_MAX: Final = 8 * 1000 * 1000
 IN_MEMORY_BYTES_MAX: Final = 256 * 1024
 """A blob up to this size goes through no file. Nodes pass it on only when they have all of it."""
 SIZED_S: Final = 5.0
-"""How long a blob that may be small is read before it streams. Raising it verifies more of what comes slowly, and is a
-part of what a client waits for an answer (`mirror.registry.endpoints.ANSWER_S_MAX`)."""
+"""How long a blob that may be small is read before it streams. A higher value verifies more slow blobs, and uses more
+of the time that a client waits for a response (`mirror.registry.endpoints.ANSWER_S_MAX`)."""
 
 
 def hashed_on_its_way(request: Request, size: int | None) -> bool:
-    """Whether an object is hashed where it is put while it comes, and given to no runtime before.
-
-    The smallest are not: they are read whole, which costs less than a file.
-    """
+    """Whether a transfer verifies the object before a runtime gets it. The smallest are verified in memory instead."""
     return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
 
 
 async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:
-    """Open by digest through `open_`; small objects come back verified, in memory, unless whoever asks hashes them.
+    """Open by digest through `open_`; small objects come back verified, in memory, unless the caller hashes them.
 
     Raises `CorruptError` for wrong bytes, `UnavailableError` for a manifest above the size limit.
     """
@@ -70,10 +66,10 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
 
 
 async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
-    """A blob that is small, or whose size nobody told: verified if it ends soon.
+    """Verify a blob that is small or of unknown size, if it ends soon.
 
-    Else what came of it goes on, for what is slow must not be thrown away when the client's patience ends. If it is
-    known to be small it is hashed on its way, and ends early if it is wrong.
+    Otherwise it streams, so that its bytes are not lost when the client times out. A blob that is known to be small is
+    still hashed then, and ends early if it is wrong.
     """
     clock = asyncio.get_running_loop().time
     until = clock() + SIZED_S
@@ -112,16 +108,13 @@ def _verified(content: Content, request: Request, data: bytes) -> Content:
 
 
 def read_manifest_type(said: str, data: bytes) -> str | None:
-    """The media type of what a server `said` to be of one: a manifest's own where that is of no use.
-
-    None when it is no manifest, but a page for people, say.
-    """
+    """The media type that a server `said`, or else the manifest's own. None if the data is no manifest."""
     own = manifest_media_type(data)
     return said if is_manifest_type(said) and data.lstrip().startswith(b"{") else own
 
 
 class _BegunBody:
-    """The bytes of a body that was begun to be read: those, and the rest."""
+    """The bytes that were already read from a body, and then its rest."""
 
     def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes, None], body: Body) -> None:
         self._begun = begun

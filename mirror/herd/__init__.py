@@ -34,6 +34,7 @@ sent to the registry itself.
 | `claims`, `batches` | ask the coordinators, several questions at a time |
 | `leading` | renews a lease with the blob's progress |
 | `pace` | when a peer is too slow |
+| `read_ahead` | starts the transfers that a runtime will ask for next |
 | `in_step` | neighbours in a chain fetch the same layers at the same time |
 | `tags` | the same leases for resolving a tag |
 | `watch` | shows a rollout to people |

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final, Protocol, assert_never
 from mirror import released
 from mirror.cluster.keys import object_name
 from mirror.cluster.members import Index
-from mirror.content.gaps import open_rest
 from mirror.content.source import Content, FirstOf, part_in_memory
 from mirror.content.throughput import Rating, below_floor
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX
@@ -146,7 +145,8 @@ class Herd:
         if steps.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
             # A stream's rival may lack the offset at which this node took over.
             content.successor = partial(driver.successor, content.positions.stop, not offset or wanted.in_pieces)
-        return led(content, list(driver.leases.values()), offset, hands_over=wanted.is_public)
+        start = content.positions.start if content.positions else offset
+        return led(content, list(driver.leases.values()), start, hands_over=wanted.is_public)
 
     async def _judge(self, holder: str, name: str, rate: float, position: int) -> Rating:
         """Ask a peer whether it is too slow. One that does not answer is judged by the floor rate."""
@@ -295,7 +295,7 @@ class _Driver:
             if isinstance(ask, plan.ProbeRegistry):
                 await self._upstream.resolve(self._request)
             else:
-                self._opened = await open_rest(self._upstream, self._request)
+                self._opened = await self._upstream.open(self._request.behind_pieces())
         except SourceError as error:
             return plan.RegistryAnswered(error)
         return plan.RegistryAnswered()

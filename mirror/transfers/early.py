@@ -1,11 +1,8 @@
-"""Small objects are fetched before their client asks for them: it will want what its image's manifest lists.
+"""Chooses the small objects to fetch before the runtime asks for them.
 
-A runtime downloads few objects at a time, and each costs it the way to the registry and back. So while it takes one,
-the small ones behind it come into the transfers of this node, where it finds them. That may begin with the manifest, as
-soon as the runtime has been told what its tag means.
-
-What no client asks for in the end is little: few objects are looked at, and none behind as many large ones as keep a
-runtime busy.
+A runtime downloads a few objects at a time, and each costs a round trip to the registry. So while it downloads one, the
+agent starts transfers of the small ones that follow in the manifest. Little is wasted if the runtime stops: the agent
+looks only `AHEAD` objects ahead, and not past the large ones that will keep the runtime busy.
 """
 
 from __future__ import annotations
@@ -23,27 +20,24 @@ if TYPE_CHECKING:
     from mirror.oci import Digest, Repository
 
 EARLY_BYTES_MAX: Final = 1024 * 1024
-"""Of a larger object it takes longer to send the bytes than to ask for them."""
+"""For a larger object, the download takes longer than the round trip."""
 AHEAD: Final = 16
-"""How many objects are looked at behind the last one that was asked for."""
 AT_A_TIME: Final = 3
-"""How many objects a runtime downloads at a time; behind so many large ones it comes late."""
-SAME_PULL_S: Final = 2.0
-"""A manifest that comes again so soon is that of the same pull: first it was fetched early, then asked for."""
+"""How many objects a runtime downloads at a time."""
 IMAGES_MAX: Final = 256
 RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
-"""How the names of clients begin that take what a manifest lists. Others may only want to look at it."""
+"""The User-Agent prefixes of clients that download what a manifest lists. Others may only inspect it."""
 
 
 class Image:
-    """What an image lists, in the order in which runtimes ask for it; `at` is when that became known."""
+    """What an image lists, in the order in which runtimes ask for it. `at` is when that became known."""
 
     def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:
         self.sizes = sizes
         self.at = at
         self._objects = list(sizes.items())
         self._places = {digest: place for place, digest in enumerate(sizes, 1)}
-        self._reached = 0  # how many of them lie before the last one that was asked for, with it
+        self._reached = 0  # the place of the furthest object that was requested
         self._begun: set[Digest] = set()
 
     def asked(self, digest: Digest) -> None:
@@ -52,7 +46,7 @@ class Image:
         self._reached = max(self._reached, self._places.get(digest, 0))
 
     def next(self) -> list[Digest]:
-        """What is to be fetched now; it counts as begun."""
+        """The objects to fetch now. Each is returned once."""
         large, found = 0, []
         for digest, size in self._objects[self._reached : self._reached + AHEAD]:
             if size > EARLY_BYTES_MAX:
@@ -66,7 +60,7 @@ class Image:
 
 
 class EarlyFetches:
-    """Fetches what the clients of this node will want next; of each repository, what its last manifest lists."""
+    """Follows the last image of each repository."""
 
     def __init__(self) -> None:
         self._images: OrderedDict[Repository, Image] = OrderedDict()
@@ -75,10 +69,8 @@ class EarlyFetches:
     def expect(
         self, repository: Repository, sizes: Mapping[Digest, int], fetch: Callable[[Digest], Awaitable[None]]
     ) -> None:
-        """A client got a manifest that lists these, or is about to."""
-        image, now = self._images.get(repository), asyncio.get_running_loop().time()
-        if image is None or image.sizes != sizes or now - image.at > SAME_PULL_S:
-            self._images[repository] = image = Image(sizes, now)
+        """A client got a manifest that lists these objects."""
+        self._images[repository] = image = Image(sizes)
         self._images.move_to_end(repository)
         if len(self._images) > IMAGES_MAX:
             self._images.popitem(last=False)
@@ -103,12 +95,11 @@ class EarlyFetches:
         task.add_done_callback(self._tasks.discard)
 
     def _begin(self, image: Image, fetch: Callable[[Digest], Awaitable[None]]) -> None:
-        """All at once, so that their claims travel together (`mirror.herd.batches`)."""
         for digest in image.next():
             self.begin(fetch, digest)
 
 
 async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
-    """Whoever asks for it then hears what is wrong."""
+    """The client gets the error when it asks for the object itself."""
     with suppress(SourceError, OSError):
         await fetch(digest)

@@ -1,6 +1,6 @@
-"""Small objects that came whole, and were found right: for a moment they are given from memory to all who want them.
+"""Small verified objects, mostly manifests, which stay in memory for a moment to serve other requests.
 
-Manifests above all. To put one into a file and read it back takes longer than to fetch it.
+Writing one to a file and reading it back would take longer than fetching it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from mirror.content.source import Content, Request
 
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""For all of them together; what comes when they are as many goes through a file."""
+"""The limit for all of them together. Beyond it, objects go through a file."""
 
 Key = TypeVar("Key")
 
 
 class InMemory(Generic[Key]):
-    """The contents, by key; each is kept for so many seconds."""
+    """Keeps each content for `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -31,7 +31,7 @@ class InMemory(Generic[Key]):
         self._bytes = 0
 
     def keep(self, key: Key, content: Content) -> bool:
-        """Keep a content that is all of its object, if it is in memory, and there is room."""
+        """Keep a content if it is a whole object in memory, and within the limits."""
         size = len(content.body.data) if isinstance(content.body, MemoryBody) else 0
         if size != content.descriptor.size or not 0 < size <= IN_MEMORY_BYTES_MAX or self._bytes + size > BYTES_MAX:
             return False
@@ -43,11 +43,11 @@ class InMemory(Generic[Key]):
         return True
 
     def find(self, key: Key) -> Content | None:
-        """What is kept."""
+        """The content, if it is kept."""
         return self._contents.get(key)
 
     def open(self, key: Key, request: Request) -> Content | None:
-        """The part of it that `request` wants. For those that join the first, it was in flight."""
+        """Open the requested part. For every request after the first, its source is `in_flight`."""
         content = self.find(key)
         if content is None:
             return None
@@ -57,7 +57,7 @@ class InMemory(Generic[Key]):
         return replace(content, positions=positions, body=body, source=source)
 
     def unread(self, key: Key) -> None:
-        """Whoever opened it first did not want its bytes: the next is the first."""
+        """The first request did not read it, so the next one counts as the first."""
         if key in self._contents:
             self._unread.add(key)
 

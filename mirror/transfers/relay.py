@@ -94,7 +94,7 @@ class Relay:
         return self._relayed.body.pieces()
 
     async def release(self) -> None:
-        """Take no part in pieces, and return the room that was kept for them."""
+        """Take no part in pieces, and return the space that was reserved for them."""
         self._over(self)
         file, self._file = self._file, None
         if file is not None and self.request.gaps is not None:

@@ -14,15 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
-from mirror.content.resuming import resuming
-from mirror.content.rounds import Rounds
+from mirror.content.resuming import ResumingBody, resuming
 from mirror.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, hashed_on_its_way, open_verified
 from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
-from mirror.oci import ByteRange, Digest, Kind
+from mirror.oci import Digest, Kind
 from mirror.transfers.in_memory import InMemory
 from mirror.transfers.relay import Relay
 from mirror.transfers.spool import SpoolFile
-from mirror.transfers.transfer import FOLLOWED_S, LINGER_S, Transfer
+from mirror.transfers.transfer import LINGER_S, Transfer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Iterator
@@ -34,19 +33,19 @@ if TYPE_CHECKING:
     from mirror.transfers.spool import Spool
 
 PENDING_S: Final = 2.0
-"""How long a peer waits for the first bytes of a transfer before it is told that they are still to come; less than
+"""How long a peer waits for the first bytes of a transfer before it is asked to come back. It must be less than
 `mirror.peers.connection.SILENCE_S`."""
 
 PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
-"""Smaller objects come in order: in so few pieces they would come later."""
+"""Smaller blobs come as a stream: they have too few pieces to gain from them."""
 
 Key = tuple[str, "Kind", Digest]
 
 
 class Transfers:
-    """The transfers of a node. `corrupt` is told of a digest, and of who gave and relayed bytes that do not have it.
+    """The transfers of a node. `corrupt` is called with the digest, origins and relays of a blob whose hash is wrong.
 
-    `pieces` tells whether large objects may come in pieces now, in any order.
+    `pieces` says whether large blobs may come in pieces now.
     """
 
     def __init__(
@@ -67,7 +66,6 @@ class Transfers:
         self._running: set[Transfer] = set()
         self._relays: dict[Key, Relay] = {}
         self._small: InMemory[Key] = InMemory(LINGER_S)
-        self._rounds = Rounds(FOLLOWED_S)
 
     async def __aenter__(self) -> Transfers:
         return self
@@ -81,7 +79,7 @@ class Transfers:
         return len(self._transfers)
 
     def __iter__(self) -> Iterator[tuple[str, Transfer]]:
-        """Those, each with the registry whose object it is."""
+        """The transfers, each with its registry."""
         return ((key[0], transfer) for key, transfer in self._transfers.items())
 
     def end_unread(self, registry: str, digests: Collection[Digest]) -> None:
@@ -91,7 +89,7 @@ class Transfers:
                 transfer.end_unread()
 
     def pieces(self, registry: str, digest: Digest) -> Pieces | None:
-        """Those of an object that is in flight here, for another node that wants them: so this one takes some too."""
+        """The piece map of a blob in flight, for a peer that wants pieces. This node then downloads pieces too."""
         key = registry, Kind.BLOB, digest
         transfer, relay = self._transfers.get(key), self._relays.get(key)
         gaps = transfer.gaps if transfer else relay.request.gaps if relay else None
@@ -108,7 +106,7 @@ class Transfers:
         return opening is not None and opening.gaps is not None
 
     def lineage(self, digest: Digest) -> set[str]:
-        """The members through whom an object comes that is in flight here."""
+        """The peers that a blob in flight passes through on its way here."""
         return {
             name
             for (_, _, each), transfer in self._transfers.items()
@@ -117,24 +115,24 @@ class Transfers:
         }
 
     def ahead(self, name: str, position: int) -> float:
-        """How many bytes came beyond a position of an object, named as `registry digest`; no end when it is whole."""
+        """How many bytes this node has beyond a position of `registry digest`; infinite if the blob is complete."""
         for (registry, _, digest), transfer in self._transfers.items():
             if object_name(registry, digest) == name and transfer.written < transfer.size:
                 return transfer.written - position
         return float("inf")
 
     async def join(self, request: Request, *, verified: bool = True) -> Content | None:
-        """What a transfer under way gives of the object, when it gives that soon; see `Transfer.open`."""
+        """Read from the object's transfer, if there is one; see `Transfer.open`."""
         key = _key(request)
         transfer = self._transfers.get(key)
         return self._small.open(key, request) if transfer is None else await transfer.open(request, verified=verified)
 
     def at_hand(self, request: Request) -> Content | None:
-        """A small object that came whole a moment ago, and was found right."""
+        """A small verified object that is still in memory."""
         return self._small.open(_key(request), request)
 
     async def follow(self, request: Request) -> Content | None:
-        """What a transfer gives that is under way or about to begin; waits for its first bytes, right or not."""
+        """The same for a peer, which also waits for a transfer that is being opened, and gets unverified bytes."""
         key = _key(request)
         while opening := self._openings.get(key):
             await opening.over.wait()
@@ -144,7 +142,7 @@ class Transfers:
         return await self.join(request, verified=False)
 
     async def _restart(self, relay: Relay, request: Request) -> None:
-        """Make a transfer of what is relayed. If that fails, its reader goes on undisturbed."""
+        """Replace a relay by a transfer. If that fails, the relay continues."""
         with suppress(SourceError, OSError):
             content = await self._begin(request, relay.source, verify=False, instead_of=relay)
             if content is not None:
@@ -153,7 +151,7 @@ class Transfers:
                 await content.body.aclose()
 
     def unread(self, request: Request) -> None:
-        """Whoever opened an object first did not want its bytes: the next that opens it is the first."""
+        """The first request did not read the object, so the next one counts as the first."""
         key = _key(request)
         if transfer := self._transfers.get(key):
             transfer.unread()
@@ -183,11 +181,11 @@ class Transfers:
         return None if content is None else content.descriptor
 
     async def open(self, request: Request, source: Source, alone: Source, *, verify: bool) -> Content:
-        """Share the transfer of the object, or open one from `source`. It is hashed if it is small, or to `verify`.
+        """Join the object's transfer, or start one from `source`. It is hashed if it is small, or with `verify`.
 
-        A transfer goes on from `source` when that breaks off, while it can; a body that is given out does not. A
-        request for a part does not make a transfer of the whole, unless it is to be verified. What cannot be a
-        transfer is opened from `alone` for this request, or refused if it is to be verified. Raises as the sources do.
+        A range request starts no transfer, except with `verify`. An object that cannot be a transfer is opened from
+        `alone`, or refused with `verify`. The transfer resumes by itself; the returned body does not. Raises as the
+        sources do.
         """
         key = _key(request)
         while opening := self._openings.get(key):
@@ -198,11 +196,11 @@ class Transfers:
             return small
         transfer = self._transfers.get(key)
         if transfer is not None and verify and transfer.has_passed(request):
-            transfer = None  # its readers go on; who wants the beginning again gets another one
+            transfer = None  # its readers continue, and this request gets a new one
         content: Content | None = None
         if transfer is not None and transfer.verifies >= verify:
             if transfer.paused:
-                await self._continue(transfer, request, source)
+                await self._retry(transfer, request, source)
             content = await transfer.open(request, verified=True)
         elif verify or _is_whole(request):
             content = await self._begin(request, source, verify=verify)
@@ -210,29 +208,37 @@ class Transfers:
             raise UnavailableError(f"{request.digest} cannot be verified now, so it is not served")
         return content or await alone.open(request)
 
-    async def _continue(self, transfer: Transfer, request: Request, source: Source) -> None:
-        """Let a transfer that lost its sources go on with what this request's client is given.
-
-        The others that wait for the object wait for this. Raises as `source` does.
-        """
+    async def _retry(self, transfer: Transfer, request: Request, source: Source) -> None:
+        """Continue a paused transfer with this request's credentials. Raises as `source` does."""
+        loop = transfer.content.body
+        assert isinstance(loop, ResumingBody), "only a resume loop runs out of sources"
         async with self._opening(request):
-            rest = replace(request.in_part(ByteRange.starting_at(transfer.written)), hashes=True, gaps=transfer.gaps)
-            content = await source.open(rest)
-            if content.positions != range(transfer.written, transfer.size) or not transfer.paused:
-                await content.body.aclose()
-            else:
-                transfer.go_on(resuming(source, rest, content))
+            await loop.retry(source, replace(request, hashes=True, gaps=transfer.gaps))
+            if transfer.paused:
+                transfer.go_on(transfer.content)
+            else:  # it was closed meanwhile
+                await loop.aclose()
 
     async def _begin(
         self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
     ) -> Content | None:
+        """Open the whole object, and put it into the first place that applies.
+
+        | the response | goes to |
+        |---|---|
+        | is of a blob that the store keeps | the store's file |
+        | is tiny and verified | memory |
+        | comes from a holder that serves no other node, and needs no hash | a relay |
+        | fits into the spool | a spool file |
+        | does not fit | a relay; memory if it is small; nowhere (None) with `verify` |
+        """
         whole = replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as unless_used:
             if instead_of is not None:
                 await instead_of.release()
             replaced = self._transfers.get(_key(request))
             if replaced is not None and not replaced.readers:
-                await replaced.aclose()  # nobody will find it any more, and it takes room in the spool
+                await replaced.aclose()  # no request will find it, and it takes space in the spool
             file, gaps = None if verify else await self._file_with_gaps(whole), None
             if file is not None:
                 unless_used.push_async_callback(file.abort)
@@ -241,10 +247,10 @@ class Transfers:
                 whole = replace(whole, gaps=gaps)
                 opening.gaps = gaps
             content = await source.open(whole)
-            content.only_reader &= instead_of is None
+            content.only_reader &= instead_of is None and not content.partial
             is_small = hashed_on_its_way(whole, content.descriptor.size)
             key, size = _key(request), content.descriptor.size
-            if gaps is not None and content.positions != range(gaps.pieces.size):
+            if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
                 await unless_used.aclose()
                 file = gaps = None
             if content.only_reader and isinstance(file, SpoolFile):
@@ -256,7 +262,7 @@ class Transfers:
                     return small
                 file = file or await self._spool_file(content, verify=verify or is_small)
             if file is not None:
-                self._transfers[key] = self._transfer(key, resuming(source, whole, content), file, gaps)
+                self._add(replace(whole, gaps=gaps), source, content, file)
                 unless_used.pop_all()
         if file is not None:
             return await self.join(request)
@@ -269,14 +275,11 @@ class Transfers:
         return await _verified_in_memory(content, request)
 
     def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
-        """A content that is no transfer. If that is for want of readers, it becomes one when other nodes ask for it."""
+        """Pass a response on without a copy. That of an only reader becomes a transfer when a peer asks for it."""
         key = _key(request)
 
         def share(rest: Content, file: SpoolFile) -> Transfer | None:
-            if key in self._transfers:
-                return None
-            self._transfers[key] = self._transfer(key, resuming(source, request, rest), file, request.gaps)
-            return self._transfers[key]
+            return None if key in self._transfers else self._add(request, source, rest, file)
 
         def over(body: Relay) -> None:
             if self._relays.get(key) is body:
@@ -290,7 +293,7 @@ class Transfers:
 
     @asynccontextmanager
     async def _opening(self, request: Request) -> AsyncIterator[_Opening]:
-        """While a source is opened for an object, others that want it wait; they share what is wrong with it."""
+        """While one request opens a source, the others wait. They share its failure, unless that is a refusal."""
         key = _key(request)
         opening = self._openings[key] = _Opening()
         try:
@@ -305,10 +308,7 @@ class Transfers:
             opening.over.set()
 
     async def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
-        """Where to put a content that the store does not keep.
-
-        What nobody else reads is relayed (`mirror.transfers.relay`).
-        """
+        """A spool file for the response; None if it is to be relayed, or the spool is full."""
         digest, size = content.descriptor.digest, content.descriptor.size
         if content.positions and size is not None and (verify or not content.only_reader):
             try:
@@ -339,8 +339,9 @@ class Transfers:
             if transfer.size > VERIFY_FIRST_BYTES_MAX and transfer.is_idle:
                 await transfer.aclose()
 
-    def _transfer(self, key: Key, content: Content, file: Ingest, gaps: Gaps | None) -> Transfer:
-        transfer = Transfer(content, file, lambda transfer: self._changed(key, transfer), gaps, self._rounds)
+    def _add(self, request: Request, source: Source, content: Content, file: Ingest) -> Transfer:
+        key, content = _key(request), resuming(source, request, content, file.written)
+        transfer = self._transfers[key] = Transfer(content, file, partial(self._changed, key), request.gaps)
         self._running.add(transfer)
         return transfer
 
@@ -350,13 +351,13 @@ class Transfers:
         if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
             del self._transfers[key]
             givers, relays = transfer.content.givers, transfer.content.relays
-            # A relay hashes the small ones as well, and knows who gave them.
+            # A relay hashes small blobs too, and knows their origins better.
             if isinstance(transfer.failure, CorruptError) and not (relays and transfer.size <= VERIFY_FIRST_BYTES_MAX):
                 self._corrupt(key[2], givers, relays)
 
 
 class Shared:
-    """A source whose objects are opened once for all who want them; what cannot be shared comes from `alone`."""
+    """A source whose objects are opened once for all requests. What cannot be shared comes from `alone`."""
 
     def __init__(self, transfers: Transfers, source: Source, alone: Source) -> None:
         self._transfers = transfers
@@ -373,7 +374,7 @@ class Shared:
 
 
 class InFlight:
-    """What is in flight here, as a source for peers: for requests in the name of the same registry."""
+    """The transfers as a source for peers. A request finds only those of the registry that it names."""
 
     def __init__(self, transfers: Transfers) -> None:
         self._transfers = transfers

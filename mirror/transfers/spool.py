@@ -3,7 +3,7 @@
 The files are on disk. Written pages count as cache, which the kernel reclaims under pressure, and a file that is gone
 within half a minute never reaches the disk. (A tmpfs would count as this process's memory.)
 
-A blob that fits into a third of the free space gets all its room at once, because a runtime pulls three layers at a
+A blob that fits into a third of the free space gets all its space at once, because a runtime pulls three layers at a
 time. A larger blob starts small and grows while the spool has space to spare, so a node that starts late still finds
 its first byte. When it cannot grow, it becomes a *window* (`mirror.transfers.spool_window`) and returns the rest.
 
@@ -36,10 +36,10 @@ FILES_MAX: Final = 256
 """Objects in the spool at the same time; each has two descriptors."""
 PUNCH_BYTES: Final = 8 * 1024 * 1024
 WINDOW_BYTES: Final = 128 * 1024 * 1024
-"""What an object that is not kept whole may hold at a time."""
+"""How much of a blob a window holds at a time."""
 RESERVED_BYTES: Final = 8 * 1024 * 1024
-"""Blocks are asked for so many bytes at a time, ahead of what is written: ext4 would do so for each page, which takes
-half of the CPU that writing takes. Steps of 4 to 16 MiB are alike."""
+"""Disk blocks are allocated in steps of this size. ext4 would allocate them for each page, which takes half of the CPU
+of writing. Steps of 4 to 16 MiB do equally well."""
 WINDOW_BYTES_MIN: Final = 4 * PUNCH_BYTES
 """The least that a window needs, to be written at one end while it is read and punched at the other."""
 MEASURE_S: Final = 0.5
@@ -148,7 +148,7 @@ class Spool:
             return tempfile.TemporaryFile(dir=self._directory, buffering=0)
 
     def check(self) -> None:
-        """Say so when there can be no files, rather than at the first pull; blocks."""
+        """Warn at startup, not at the first pull, if no file can be created. This blocks."""
         try:
             self.make().close()
         except OSError as error:
@@ -160,7 +160,7 @@ class Spool:
 
 
 class SpoolFile:
-    """An object on its way through; a `mirror.stores.Ingest` that nobody keeps. Hashed when `digest` is given.
+    """A `mirror.stores.Ingest` that no store keeps. With a `digest` it is hashed.
 
     `room` is how many of the blob's `size` bytes it may hold at a time. The blocking work is done in threads.
     """
@@ -226,7 +226,7 @@ class SpoolFile:
         return self._file.write_from(connection, wanted)
 
     def skip(self, position: int) -> None:
-        """Begin here: whoever reads it has what lies before."""
+        """Start at `position`: the only reader has the bytes before it."""
         self._file.skip(position)
         self._skipped = position
 
@@ -239,7 +239,7 @@ class SpoolFile:
         return await in_thread(self._file.put_from, connection, wanted, position)
 
     async def extend(self, stop: int) -> bool:
-        """What was put there counts as written."""
+        """Count the bytes up to `stop` as written."""
         try:
             if self._digest is None:  # nothing is read
                 self._file.extend(stop)
@@ -255,7 +255,7 @@ class SpoolFile:
         return self._file.reader()
 
     async def punch(self, start: int, stop: int) -> bool:
-        """Free the room of some bytes that nobody will read again; False when this filesystem cannot."""
+        """Free the space of bytes that no reader needs; False when this filesystem cannot."""
         assert start % PUNCH_BYTES == stop % PUNCH_BYTES == 0, "a part of a folio must not be punched"
         return await in_thread(self._punch, start, stop)
 
@@ -275,7 +275,7 @@ class SpoolFile:
                 self._spool.remove(self)
 
     def _reserve(self, file: int, start: int, stop: int) -> None:
-        """Ask for blocks, within the room; where there are none, or none can be asked for, writing does as it can."""
+        """Allocate disk blocks, within `room`. If that fails, the write allocates them or fails itself."""
         for block in range(start // RESERVED_BYTES, -(-stop // RESERVED_BYTES)):
             begin, end = block * RESERVED_BYTES, min((block + 1) * RESERVED_BYTES, self._punched + self.room)
             if begin < end and not self._reserved >> block & 1:

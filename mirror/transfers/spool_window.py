@@ -1,10 +1,11 @@
 """A window on a blob in flight: when its file cannot grow, the bytes that all readers have passed are punched out.
 
-What comes next waits for the slowest reader. While it moves that is right, be it slow: a node that gives to several has
-less for each than its own client could take. A reader that stands still while another has to wait is left behind, and
-goes on from elsewhere alone; the last one never is. Whether it moves is seen when its connection takes more, which is
-about 300 kB at a time: at 150 kB/s it moves. Without zero copy it is seen after each chunk that is read of the file, of
-up to a step (`mirror.transfers.transfer.WINDOW_PIECE_BYTES`), which takes 350 kB/s.
+The writer then waits for the slowest reader, as long as that moves at all: a node that serves several peers has less
+bandwidth for each than its own client could use. A reader that stands still while another one waits is *left behind*,
+and continues from another source. The last reader never is.
+
+A reader's progress shows when its connection accepts more, about 300 kB at a time, so 150 kB/s counts as moving.
+Without zero copy it shows after each chunk (`mirror.transfers.transfer.WINDOW_PIECE_BYTES`), which takes 350 kB/s.
 """
 
 from __future__ import annotations
@@ -21,20 +22,19 @@ if TYPE_CHECKING:
     from mirror.transfers.spool import SpoolFile
 
 HELD_UP_S: Final = 3.0
-"""How long the slowest reader may take nothing while another waits. Raising it lets a client that pauses hold up a herd
-for longer; each that is left behind costs a request, and the rest of the object once more if only the registry has
-that."""
+"""How long the slowest reader may stand still while another one waits. A higher value lets a paused client delay a
+rollout for longer. A lower one costs more requests, and a second copy if only the registry has the blob."""
 
 
 class Reader(Protocol):
-    """Whoever reads the file."""
+    """A reader of the file."""
 
     position: int
-    """Where it is; what lies before it does not want."""
+    """The reader no longer needs the bytes before it."""
     moves: int
-    """Grows whenever it takes something, also of a piece that it has not got to the end of."""
+    """Increases whenever the reader takes bytes, also within a piece."""
     left_behind: bool
-    """Set when its bytes are about to be punched out, those that it was given to read too."""
+    """Set before its bytes are punched out, including those of the piece that it is reading."""
 
 
 class Window:
@@ -66,7 +66,7 @@ class Window:
             self._file.shrink(written + length - self.start)
 
     async def _step(self, written: int) -> None:
-        """Wait for a change; who is the slowest now is left behind if it stands still and another waits for it."""
+        """Wait for a change. Leave the slowest reader behind if it stands still while another one waits."""
         if not self._holds_up(written):
             await self._changed()
             return
@@ -86,5 +86,5 @@ class Window:
                 self._readers.remove(slowest)
 
     def _holds_up(self, written: int) -> bool:
-        """Whether a reader has all that is written; it is not the slowest, for whom there is no room for more."""
+        """Whether a reader has reached the writer, and so waits for the slowest one."""
         return any(reader.position == written for reader in self._readers)

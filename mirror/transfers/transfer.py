@@ -7,7 +7,7 @@ first.
 
 A transfer is never the reason that a pull fails. When it ends early, its readers get an `UnavailableError` at that
 offset and continue from another source (`mirror.content.resuming`). A transfer that only lost its sources is *paused*:
-the next request starts a new writer, with its own credentials. Any other failure ends the transfer.
+its resume loop tries again with the next request's credentials. Any other failure ends the transfer.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import logging
 import os
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.content.pieces import FilePiece
@@ -28,14 +27,13 @@ from mirror.content.verification import hashed_on_its_way
 from mirror.errors import LeftBehindError, NoSourceLeftError, PieceEndedError, UnavailableError
 from mirror.transfers.spool import SpoolFile
 from mirror.transfers.spool_window import Window
-from mirror.transfers.writer import Bell, Readers, Writer
+from mirror.transfers.writer import Bell, Writer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
     from mirror.content.gaps import Gaps
     from mirror.content.pieces import Piece
-    from mirror.content.rounds import Rounds
     from mirror.content.source import Body, Request
     from mirror.stores import Ingest
     from mirror.transfers.spool_window import Reader
@@ -47,10 +45,6 @@ AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 reader that wants to start further ahead of the writer than this gets its own request."""
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
 """How much a reader gets at a time. Its position is known after each piece."""
-CLIENT_BYTES: Final = 2 * 1024 * 1024
-CLIENT_S: Final = 1.0
-"""A local client gets this much at a time, or what arrived in this time, because each send costs more than its bytes.
-Followers get every byte at once."""
 FOLLOWED_S: Final = GATHER_S / 4
 FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes that a follower waits for are collected for less time: each node delays the chain by that much, and a full link
@@ -69,12 +63,10 @@ log = logging.getLogger("mirror.transfer")
 
 
 class Transfer:
-    """One object in flight; made with the content that gives it, whole, and the file to put it into.
+    """One blob in flight: `content` is written to `file`. With `gaps`, pieces may fill the file in any order.
 
-    With `gaps`, which are those of the file, others may put pieces into it in any order.
-
-    `changed` is called when it has ended, when it is `joinable` no more, and when it is `closed`. In `rounds` it takes
-    what comes slowly.
+    `changed` is called when the writer ends or starts again, when the transfer stops being `joinable`, and when it is
+    `closed`. `rounds` is ignored; earlier releases pass it.
     """
 
     def __init__(
@@ -83,13 +75,12 @@ class Transfer:
         file: Ingest,
         changed: Callable[[Transfer], None],
         gaps: Gaps | None = None,
-        rounds: Rounds | None = None,
+        rounds: object = None,
     ) -> None:
-        assert content.descriptor.size is not None, "an object whose size is not told is not shared"
+        assert content.descriptor.size is not None, "a blob of unknown size is not shared"
         self.content = content
         self.size = content.descriptor.size
         self.failure: UnavailableError | None = None
-        self._lost_sources = False
         self.descriptor = -1
         self.verifies = file.verifies
         self.closed = False
@@ -100,9 +91,8 @@ class Transfer:
         self._readers: set[Reader] = set()
         self._was_read = False
         self.gaps = gaps
-        self._rounds = rounds
-        self._waiting: dict[Callable[[], None], int] = {}  # whom to tell when the byte at a position can be read
-        self._stirred = Bell()  # the writer or a reader moved
+        self._waiting: dict[Callable[[], None], int] = {}  # what to call when the byte at a position can be read
+        self._stirred = Bell()  # a reader came, moved or left
         self._window: Window | None = None
         if isinstance(file, SpoolFile) and file.room < self.size:
             self._window = Window(file, self._readers, self._stirred.wait)
@@ -111,14 +101,14 @@ class Transfer:
         self._changed = changed
         self._lingering: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._start_writer()
+        self._feeding = asyncio.create_task(self._feed())
         self._linger()
 
     async def open(self, request: Request, *, verified: bool) -> Content | None:
-        """The part that `request` wants, once its first bytes are here; None when another source does better.
+        """Open the requested part when its first bytes have arrived; None if another source would be faster.
 
-        `verified`: a small blob only when all of it is here and was found right, if that is within `VERIFIED_S`.
-        One that comes slowly is given as it grows, and its end when it was found right.
+        With `verified`, a small blob opens only when it is complete and its hash is right. After `VERIFIED_S` it
+        streams instead, and only its end is held back.
         """
         positions = request.range.resolve(self.size) if request.range else range(self.size)
         content = self.content
@@ -130,7 +120,7 @@ class Transfer:
                 return apart
         if not self.joinable or not self._start <= positions.start <= self.written + AHEAD_BYTES_MAX:
             return None
-        body = TransferBody(self, positions, gathers=verified and self._window is None)
+        body = TransferBody(self, positions, gathers=verified)
         try:
             if verified and hashed_on_its_way(request, self.size):
                 with suppress(TimeoutError):
@@ -146,13 +136,13 @@ class Transfer:
         return replace(content, positions=positions, body=body, source=source)
 
     def take_over(self, positions: range) -> Body:
-        """The rest of an answer that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
+        """The rest of a response that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
         if not self.joinable or positions.start < self._start:
             raise LeftBehindError("the transfer that had the rest is gone")
-        return TransferBody(self, positions, gathers=self._window is None)
+        return TransferBody(self, positions, gathers=True)
 
     def _open_apart(self, positions: range) -> Content | None:
-        """A part of a piece, of which more is here than what is written, or will be next."""
+        """Open a range within one piece that has begun to arrive, also behind a gap."""
         gaps = self.gaps
         if gaps is None or not self._start <= positions.start < gaps.has(positions.start):
             return None
@@ -167,7 +157,7 @@ class Transfer:
         )
 
     async def _reach_start_in_time(self, position: int) -> None:
-        """Wait for a reader's first byte. Raises `TimeoutError`, unless it is only that other pieces come before it."""
+        """Wait for a reader's first byte. Raises `TimeoutError`, unless other pieces are only arriving first."""
         try:
             async with asyncio.timeout(FIRST_BYTES_S):
                 await self.reach(position)
@@ -176,27 +166,22 @@ class Transfer:
                 raise
 
     def has_passed(self, request: Request) -> bool:
-        """Whether the first of the bytes that `request` wants were here, and there was no room to keep them."""
+        """Whether the first requested byte has been dropped for lack of space."""
         return bool(self._start) and (request.range is None or request.range.resolve(self.size).start < self._start)
 
     @property
     def joinable(self) -> bool:
-        """Whether newcomers may read it: all is here, or on its way."""
+        """Whether new readers may join: the blob is complete or still arriving."""
         return self.failure is None and self._closing is None
 
     @property
-    def keeps_all(self) -> bool:
-        """Whether its file has room for all of it."""
-        return self._window is None
-
-    @property
     def fetched(self) -> int:
-        """How many bytes came so far."""
-        return self._writer.fetched
+        """How many bytes have arrived."""
+        return self.written
 
     @property
     def readers(self) -> int:
-        """How many read it now."""
+        """How many readers it has."""
         return len(self._readers)
 
     @property
@@ -206,24 +191,19 @@ class Transfer:
 
     @property
     def paused(self) -> bool:
-        """Whether its sources are lost, but not what came: it can go on with another one."""
-        return self.failure is not None and self._lost_sources and self._closing is None
+        """Whether it has lost its sources but not its bytes, so that it can `go_on`."""
+        return isinstance(self.failure, NoSourceLeftError) and self._closing is None
 
     @property
     def written(self) -> int:
-        """How many bytes are there."""
+        """How many bytes the file has before its first gap."""
         return self._file.written
 
     def go_on(self, content: Content) -> None:
-        """Continue, from `written` on, with another content than the one that was lost."""
+        """Start a new writer on a paused transfer. The body of `content` continues at `written`."""
         assert self.paused
-        self.content.givers += content.givers
-        self.content.relays += content.relays
-        content.givers, content.relays = self.content.givers, self.content.relays  # as readers have them already
-        self.content = content
-        self.failure = None
-        self._lost_sources = False
-        self._start_writer()
+        self.content, self.failure = content, None
+        self._feeding = asyncio.create_task(self._feed())
         self._changed(self)
 
     @property
@@ -256,11 +236,11 @@ class Transfer:
                 tell()
 
     def unread(self) -> None:
-        """Whoever opened it first did not want its bytes."""
+        """The first request did not read it, so the next one counts as the first."""
         self._counts_as = self.content.source
 
     def run_ahead(self) -> bool:
-        """Fetch all of it, however far behind its readers are. False when the file has no room for that."""
+        """Fetch the whole blob, however far behind its readers are. False if the file has no space for that."""
         if self._window is not None:
             return False
         self._foremost = self.size
@@ -298,7 +278,7 @@ class Transfer:
         assert all(reader.position >= self._start for reader in self._readers)
 
     def end_unread(self) -> None:
-        """Stop fetching at once if nobody reads: whoever left will not come back soon."""
+        """Stop fetching at once if there is no reader, without waiting for one to come back."""
         if not self._readers:
             self._stop()
 
@@ -330,6 +310,7 @@ class Transfer:
             self._lingering.cancel()
         self._feeding.cancel()
         await asyncio.wait([self._feeding])
+        await self.content.body.aclose()  # the writer may not have started
         if self.gaps is not None:
             await self.gaps.stop(for_good=True)
         await self._file.abort()
@@ -338,22 +319,13 @@ class Transfer:
         self.closed = True
         self._changed(self)
 
-    def _start_writer(self) -> None:
-        readers = Readers(self._stirred, self._far_ahead, self._gather_s, self._grow)
-        self._writer = Writer(
-            self.content, self._file, readers, window=self._window, gaps=self.gaps, rounds=self._rounds
-        )
-        self._feeding = asyncio.create_task(self._feed(self._writer))
-
-    async def _feed(self, writer: Writer) -> None:
-        """Run a writer to its end. `go_on` may start the next one before this one is closed."""
+    async def _feed(self) -> None:
         try:
-            await writer.run()
+            await Writer(self.content, self._file, self).run()
             await self._file.commit()
             self._verified = True
         except Exception as error:
             self.failure = error if isinstance(error, UnavailableError) else UnavailableError(str(error) or repr(error))
-            self._lost_sources = isinstance(error, NoSourceLeftError)
             log.warning(
                 "the transfer of %s ended at byte %d: %s",
                 self.content.descriptor.digest,
@@ -365,30 +337,34 @@ class Transfer:
             if not self._verified or self.written < self.size:
                 self.failure = self.failure or UnavailableError("the transfer was cancelled")
             self._changed(self)  # before a reader sees the failure, and its client comes again
-            await writer.aclose()
             self._tell_readers()
             if not self._readers:
                 self._linger()
 
-    def _gather_s(self) -> float:
+    async def make_room(self, length: int) -> None:
+        """See `mirror.transfers.writer.Readers`, also for the next two."""
+        while self.written - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps:
+            await self._stirred.wait()
+        if self._window is not None:
+            await self._window.make_room(self.written, length)
+
+    def gather_s(self) -> float:
+        """Less time while another node follows."""
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
         return FOLLOWED_S if is_followed and self.size <= FOLLOWED_BYTES_MAX else GATHER_S
 
-    def _grow(self) -> None:
+    def grown(self) -> None:
+        """Wake the readers."""
         if self.descriptor < 0:
             self.descriptor = self._file.reader()
-        self._stirred.ring()
         if self.gaps is not None and self.gaps.in_order:
             self.gaps.written(self.written)
         # In the next turn: by then a thread brings the next bytes, while readers keep the loop busy for milliseconds.
         asyncio.get_running_loop().call_soon(self._tell_readers)
 
-    def _far_ahead(self) -> bool:
-        return self.fetched - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps
-
 
 class _ReaderBody:
-    """What a reader gets of a transfer; `position` is how far it is; see `mirror.transfers.spool_window.Reader`."""
+    """A reader of a transfer; see `mirror.transfers.spool_window.Reader`."""
 
     def __init__(self, transfer: Transfer, positions: range) -> None:
         self._transfer = transfer
@@ -407,14 +383,10 @@ class _ReaderBody:
 
 
 class TransferBody(_ReaderBody):
-    """The bytes from a position on, in order.
-
-    One that `gathers` has nobody behind it: after the first bytes it gets many at a time, and the last ones at once.
-    """
+    """The bytes from a position on, in order. A reader that `gathers` is a local client, which passes nothing on."""
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
         super().__init__(transfer, positions)
-        self._start = positions.start
         self.gathers = gathers
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
@@ -423,42 +395,16 @@ class TransferBody(_ReaderBody):
         if transfer.readable <= self.position:
             yield b""  # lets the head go out, for which a runtime has less patience
         while self.position < self._stop:
-            if self.gathers and self.position > self._start:
-                await self._gather()
             await transfer.reach(self.position)
             self._check_kept()
             length = min(min(transfer.readable, self._stop) - self.position, transfer.piece_bytes_max)
             piece = FilePiece(transfer.descriptor, self.position, length, self._is_kept)
-            if not self.gathers and transfer.keeps_all:
-                piece.more = partial(self._more, piece)
-            try:
-                yield piece
-            finally:
-                piece.more = None  # a reference cycle
+            yield piece
             self.position = piece.start + piece.sent
             transfer.progressed(self)
             if piece.sent < piece.length:
                 self._check_kept()
                 raise UnavailableError(f"the spool cannot be read: {piece.failure}")
-
-    def _more(self, piece: FilePiece, tell: Callable[[], None]) -> int | None:
-        """See `FilePiece.more`."""
-        transfer, stop = self._transfer, min(self._stop, piece.start + PIECE_BYTES_MAX)
-        self.position = piece.start + piece.length
-        transfer.progressed(self)
-        if self.position >= stop or transfer.failure is not None:
-            return None
-        size = min(transfer.readable, stop) - self.position
-        piece.length += size
-        if not size:
-            transfer.tell_of(self.position, tell)
-        return size
-
-    async def _gather(self) -> None:
-        """Wait for many bytes; fewer when they are the last ones, come slowly, or no more will come."""
-        with suppress(TimeoutError, UnavailableError):
-            async with asyncio.timeout(CLIENT_S):
-                await self._transfer.reach(min(self.position + CLIENT_BYTES, self._stop) - 1)
 
     def _check_kept(self) -> None:
         if self.left_behind:
@@ -470,14 +416,14 @@ class TransferBody(_ReaderBody):
 
 
 class _PieceBody(_ReaderBody):
-    """A part of a piece, for a node that lacks it. A file that takes pieces has room for all, so it loses nothing."""
+    """A part of a piece, for a node that lacks it. A file with a piece map is never a window."""
 
     def __init__(self, transfer: Transfer, gaps: Gaps, positions: range) -> None:
         super().__init__(transfer, positions)
         self._gaps = gaps
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """What is here, and what comes; raises `UnavailableError` where that ends."""
+        """The bytes as they arrive. Raises `UnavailableError` when the piece stops arriving."""
         gaps, piece = self._gaps, self.position // self._gaps.pieces.piece_bytes
         while self.position < self._stop:
             length = min(gaps.has(self.position), self._stop) - self.position

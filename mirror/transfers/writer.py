@@ -5,20 +5,17 @@ source can send:
 
 | piece | from | the writer |
 |---|---|---|
-| bytes | the registry, or a peer over TLS | collects them and writes them in a thread |
+| bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
 | `SocketPiece` | a peer | splices them into the file |
-| `GapsPiece` | many peers (`mirror.peers.piece_taker`) | follows the first gap, while others write the pieces |
+| `GapsPiece` | many peers (`mirror.peers.piece_taker`) | follows the first gap, while other tasks write the pieces |
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from contextlib import aclosing, suppress
-from dataclasses import dataclass
-from functools import partial
+from contextlib import aclosing
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.content.pieces import GapsPiece, SocketPiece, read_piece
 from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable, worth_waking
@@ -26,18 +23,14 @@ from mirror.content.threads import NoThreadError
 from mirror.errors import UnavailableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from mirror.content.gaps import Gaps
-    from mirror.content.rounds import Rounds
     from mirror.content.source import Content
     from mirror.stores import Ingest
-    from mirror.transfers.spool_window import Window
 
 GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
-"""What waits in memory for the disk. While a thread writes, the next bytes are gathered."""
+"""How much may wait in memory for the disk."""
 END_S: Final = 1.0
-"""How long a source whose last byte came may take to end."""
+"""How long a source may take to end after its last byte."""
 
 
 class Bell:
@@ -58,107 +51,96 @@ class Bell:
         await self._event.wait()
 
 
-@dataclass(frozen=True, slots=True)
-class Readers:
-    """What a writer knows of the transfer's readers."""
+class Readers(Protocol):
+    """What a writer needs from its transfer."""
 
-    moved: Bell
-    """Rings when a reader or the writer has moved."""
-    far_behind: Callable[[], bool]
-    """Whether the writer has to wait for them."""
-    gather_s: Callable[[], float]
-    """How long bytes may collect in a connection before they are written."""
-    written: Callable[[], None]
-    """Tells them that the file has grown."""
+    gaps: Gaps | None
+
+    async def make_room(self, length: int) -> None:
+        """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
+        ...
+
+    def gather_s(self) -> float:
+        """How long bytes may collect in a connection before they are written."""
+        ...
+
+    def grown(self) -> None:
+        """The file has more bytes."""
+        ...
 
 
 class Writer:
-    """Writes the body of `content` behind what `file` has. With `rounds`, it reads slow connections together."""
+    """Appends the body of `content` to `file`."""
 
-    def __init__(
-        self,
-        content: Content,
-        file: Ingest,
-        readers: Readers,
-        *,
-        window: Window | None,
-        gaps: Gaps | None,
-        rounds: Rounds | None,
-    ) -> None:
+    def __init__(self, content: Content, file: Ingest, readers: Readers) -> None:
         assert content.descriptor.size is not None
-        self.fetched = file.written
-        """How many bytes are written or on their way to the disk."""
         self._content = content
-        self._body = content.body
         self._size = content.descriptor.size
         self._file = file
         self._readers = readers
-        self._window = window
-        self._gaps = gaps
-        self._rounds = rounds
-        self._gathered: deque[bytes] = deque()
-        self._gathered_bytes = 0
-        self._drawn: SocketPiece | GapsPiece | None = None
-        self._drawn_up = Bell()
-        self._reading: asyncio.Task[None] | None = None
+        self._queue: list[bytes | SocketPiece | GapsPiece] = []
+        self._queued_bytes = 0
+        self._changed = Bell()
 
     async def run(self) -> None:
-        """Write up to the last byte. Raises `UnavailableError` when the source or the disk fails."""
-        reading = self._reading = asyncio.create_task(self._read())
-        reading.add_done_callback(lambda _: self._readers.moved.ring())
-        await self._write(reading)
-        await asyncio.wait([reading], timeout=END_S)  # so the source learns that all of it was taken
-
-    async def aclose(self) -> None:
-        """Stop reading, and release the source."""
-        reading, self._reading = self._reading, None
-        if reading is not None:
+        """Write up to the last byte, then close the body. Raises `UnavailableError` if the source or the disk fails."""
+        reading = asyncio.create_task(self._read())
+        reading.add_done_callback(lambda _: self._changed.ring())
+        try:
+            while self._file.written < self._size:
+                if self._queue:
+                    await self._write_next()
+                    self._changed.ring()
+                elif reading.done():
+                    raise reading.exception() or UnavailableError("the source ended early")
+                else:
+                    await self._changed.wait()
+            await asyncio.wait([reading], timeout=END_S)  # so the source learns that all of it was taken
+        finally:
             reading.cancel()
-            await asyncio.wait([reading])
-        await self._body.aclose()
+            await finished(self._close(reading))
+
+    async def _close(self, reading: asyncio.Task[None]) -> None:
+        await asyncio.gather(reading, return_exceptions=True)
+        await self._content.body.aclose()
 
     async def _read(self) -> None:
-        """Collect chunks while a thread writes the previous ones. Other kinds of piece are left to `_write`."""
-        async with aclosing(self._body.pieces()) as pieces:
+        """Queue the body's pieces. The body may go on only when a piece that is not in memory has been taken."""
+        gaps = self._readers.gaps
+        async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
-                if self._gaps is not None and not (self._gaps.in_order or isinstance(piece, GapsPiece)):
-                    await self._gaps.stop()
+                if gaps is not None and not (gaps.in_order or isinstance(piece, GapsPiece)):
+                    await gaps.stop()
                 if isinstance(piece, SocketPiece | GapsPiece):
-                    self._drawn = piece
-                    self._readers.moved.ring()
-                    while self._drawn is piece:
-                        await self._drawn_up.wait()
+                    self._queue.append(piece)
+                    self._changed.ring()
+                    while self._queue:
+                        await self._changed.wait()
                     continue
                 async with aclosing(read_piece(piece)) as chunks:
                     async for chunk in chunks:
-                        while self._gathered_bytes >= GATHERED_BYTES_MAX or self._readers.far_behind():
-                            await self._readers.moved.wait()
-                        self._gathered.append(chunk)
-                        self._gathered_bytes += len(chunk)
-                        self.fetched += len(chunk)
-                        self._readers.moved.ring()
+                        while self._queued_bytes >= GATHERED_BYTES_MAX:
+                            await self._changed.wait()
+                        self._queue.append(chunk)
+                        self._queued_bytes += len(chunk)
+                        self._changed.ring()
 
-    async def _write(self, reading: asyncio.Task[None]) -> None:
-        while self._file.written < self._size:
-            if self._gathered:
-                chunks, length = tuple(self._gathered), self._gathered_bytes
-                self._gathered.clear()
-                self._gathered_bytes = 0
-                if self._window is not None:
-                    await self._window.make_room(self._file.written, length)
-                if not await self._file.write(chunks):
-                    raise UnavailableError("the disk took no more")
-                self._readers.written()
-            elif self._drawn is not None:
-                await (self._take(self._drawn) if isinstance(self._drawn, GapsPiece) else self._draw(self._drawn))
-                self._drawn = None
-                self._drawn_up.ring()
-            elif reading.done():
-                raise reading.exception() or UnavailableError("the source ended early")
-            else:
-                await self._readers.moved.wait()
+    async def _write_next(self) -> None:
+        piece = self._queue[0]
+        if not isinstance(piece, bytes):
+            await (self._follow(piece) if isinstance(piece, GapsPiece) else self._splice(piece))
+            self._queue.clear()
+            return
+        chunks, length = [each for each in self._queue if isinstance(each, bytes)], self._queued_bytes
+        del self._queue[: len(chunks)]
+        self._queued_bytes = 0
+        self._changed.ring()
+        await self._readers.make_room(length)
+        if not await self._file.write(chunks):
+            raise UnavailableError("the disk took no more")
+        self._readers.grown()
 
-    async def _take(self, piece: GapsPiece) -> None:
+    async def _follow(self, piece: GapsPiece) -> None:
         """Count the pieces that are in the file as written, up to the first gap."""
         start, gaps = self._file.written, piece.gaps
         while piece.sent < piece.length:
@@ -167,33 +149,26 @@ class Writer:
                 if not await self._file.extend(stop):
                     raise UnavailableError("what came in pieces cannot be read")
                 piece.sent = self._file.written - start
-                self.fetched = self._file.written
                 self._content.givers += {*chain.from_iterable(gaps.givers.values())}.difference(self._content.givers)
                 self._content.relays += gaps.relays.difference(self._content.relays, self._content.givers)
-                self._readers.written()
+                self._readers.grown()
             elif piece.failure:
                 return
             else:
                 await gaps.changed()
 
-    async def _draw(self, piece: SocketPiece) -> None:
+    async def _splice(self, piece: SocketPiece) -> None:
         """Move bytes from a connection into the file without reading them; ends early as `read_piece` does."""
-        length = enough = wanted = 0
+        length = wanted = 0
         while piece.sent < piece.length:
-            while self._readers.far_behind():
-                await self._readers.moved.wait()
-            is_fast, left = 0 < length == wanted, piece.length - piece.sent
-            # Less came in a tick than the kernel would have woken for, and the end is not near.
-            is_slow = 0 < length < min(enough, left // 2)
-            wanted = min(BATCH_BYTES, left)
-            if self._window is not None:
-                await self._window.make_room(self._file.written, wanted)
+            is_fast = 0 < length == wanted
+            wanted = min(BATCH_BYTES, piece.length - piece.sent)
+            await self._readers.make_room(wanted)
             try:
-                if not is_slow or (length := await self._take_in_round(piece, wanted)) < 0:
-                    if not is_fast:
-                        enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))
-                        await readable(piece.socket, enough, piece.silence_s, self._readers.gather_s())
-                    length = await finished(self._file.write_from(piece.socket, wanted))
+                if not is_fast:
+                    enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))
+                    await readable(piece.socket, enough, piece.silence_s, self._readers.gather_s())
+                length = await finished(self._file.write_from(piece.socket, wanted))
             except (NoRoomError, NoThreadError) as error:
                 raise UnavailableError(f"nothing more can be written: {error}") from None
             except BlockingIOError:
@@ -206,14 +181,4 @@ class Writer:
                 piece.failure = f"it ended {piece.length - piece.sent} bytes early"
                 return
             piece.sent += length
-            self.fetched += length
-            self._readers.written()
-
-    async def _take_in_round(self, piece: SocketPiece, wanted: int) -> int:
-        """As `Ingest.write_from`, at the next tick; -1 when there are no rounds."""
-        if self._rounds is not None:
-            with suppress(NoThreadError):
-                return await self._rounds.run(
-                    partial(self._file.take_from, piece.socket, wanted), self._readers.gather_s()
-                )
-        return -1
+            self._readers.grown()

@@ -82,7 +82,7 @@ async def together(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def slowly_together(scene: Scene, agent: Agent, path: str) -> None:
-    """The same while the beginning comes slowly: it is taken in rounds, and the follower's file grows."""
+    """The same while the beginning comes slowly: the follower reads a file that grows."""
     with patch.object(scene.registry, "slow_bytes", SLOW_BYTES), patch("mirror.transfers.transfer.GATHER_S", 0.05):
         await together(scene, agent, path)
 

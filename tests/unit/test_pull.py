@@ -17,21 +17,22 @@ import pytest
 from mirror import pull as pull_module
 from mirror.access.complete_images import AllOrNothing
 from mirror.cluster.members import Holder, Target
-from mirror.content.pieces import Piece, read_piece
+from mirror.content.pieces import read_piece
 from mirror.content.resuming import RESUMES_MAX
-from mirror.content.source import Content, MemoryBody, Request, read_all
+from mirror.content.source import Content, Request, read_all
 from mirror.content.trace import RequestTrace, What
 from mirror.errors import CorruptError, NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.observability.metrics import Metrics
-from mirror.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository
 from mirror.peers import quarantine as quarantine_module
 from mirror.peers.quarantine import Quarantine
 from mirror.pull import Pull
-from mirror.stores import ContentAdded, Ingest, Store, StoreEvent
+from mirror.stores import ContentAdded, Store
 from mirror.stores.oci_layout import OciLayout
 from mirror.transfers.single_flight import InFlight, Transfers
 from mirror.transfers.spool import Spool
 from mirror.transfers.transfer import HELD_BACK_BYTES
+from tests.fakes import FakeRegistry, FakeStore
 from tests.herds import Listed, lone_herd
 
 REPOSITORY = Repository("registry.test", "lib/app")
@@ -45,99 +46,14 @@ BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
 HOLDER = Holder(Target("peer", "1.1"), "http://127.0.0.1:1", "")
 
 
-class Begun:
-    """Bytes of which the first come; the others may not."""
-
-    def __init__(self, data: bytes) -> None:
-        self.data = data
-
-    async def aclose(self) -> None:
-        return
-
-
-class Streamed(Begun):
-    """Comes in pieces of a megabyte."""
-
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        for start in range(0, len(self.data), 10**6):
-            yield self.data[start : start + 10**6]
-
-
-class Broken(Begun):
-    """Gives some bytes, then breaks off."""
-
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        yield self.data
-        raise UnavailableError("broke off")
-
-
-@dataclass
-class Scene:
-    """A source that does as told: holds objects, breaks off after some bytes, or fails with an error."""
-
-    origin: str
-    objects: dict[Digest, bytes] = field(default_factory=dict)
-    failure: SourceError | None = None
-    breaks_after: int | None = None
-    asked: list[str] = field(default_factory=list)
-    past_mirrors: bool = False
-    """Whether the last request was for the registry itself."""
-    relays: list[str] = field(default_factory=list)
-
-    async def resolve(self, request: Request) -> Descriptor:
-        self.asked.append(f"HEAD {request.reference}")
-        if self.failure:
-            raise self.failure
-        return Descriptor("m/t", request.digest, len(self._data(request)))
-
-    async def open(self, request: Request) -> Content:
-        self.asked.append(f"GET {request.range or 'all'}")
-        self.past_mirrors = request.past_mirrors
-        if self.failure:
-            raise self.failure
-        data = self._data(request)
-        positions = request.range.resolve(len(data)) if request.range else range(len(data))
-        part = data[positions.start : positions.stop]
-        whole = MemoryBody(part) if len(part) < 10**6 else Streamed(part)
-        body = whole if self.breaks_after is None else Broken(part[: self.breaks_after])
-        descriptor = Descriptor(OCTET_STREAM, request.digest, len(data))
-        return Content(descriptor, positions, body, self.origin, relays=[*self.relays])
-
-    def _data(self, request: Request) -> bytes:
-        if request.digest not in self.objects:
-            raise NotFoundError("not here")
-        return self.objects[request.digest]
-
-
-class Runtime(Scene):
-    """The store of a runtime that pulls for itself: it keeps nothing of what passes through."""
-
-    keeps = False
-    answering_since: float | None = 0.0
-
-    def at_hand(self, request: Request) -> Content | None:
-        return None
-
-    async def ingest(self, request: Request, size: int) -> Ingest | None:
-        return None
-
-    async def origins(self, digest: Digest) -> frozenset[Repository]:
-        return frozenset()
-
-    async def referring(self, subject: Digest) -> dict[Digest, bytes]:
-        return {}
-
-    async def remember(self, request: Request, digest: Digest) -> None:
-        """containerd has its own names."""
-
-    def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        raise AssertionError("a pull does not watch the store")
+def source(origin: str, objects: dict[Digest, bytes] | None = None, **how) -> FakeRegistry:
+    return FakeRegistry(origin=origin, objects=objects or {}, first_byte_s=0.0, chunk_bytes=10**6, **how)
 
 
 class Holding(Listed):
     """An index that knows what the peers have, and those that fail as well."""
 
-    def __init__(self, peers: Scene) -> None:
+    def __init__(self, peers: FakeRegistry) -> None:
         super().__init__()
         self._peers = peers
 
@@ -146,10 +62,10 @@ class Holding(Listed):
 
 
 @dataclass
-class Stage:
+class Node:
     store: Store
-    peers: Scene
-    upstream: Scene
+    peers: FakeRegistry
+    upstream: FakeRegistry
     quarantine: Quarantine
     transfers: Transfers
     says: set[str] = field(default_factory=set)
@@ -186,96 +102,96 @@ class Stage:
 
 
 @asynccontextmanager
-async def staged(store: Store, directory: Path) -> AsyncGenerator[Stage]:
+async def node_with(store: Store, directory: Path) -> AsyncGenerator[Node]:
     quarantine = Quarantine(time.monotonic, lambda: store.answering_since, Metrics().quarantine())
     async with Transfers(Spool(directory, 10**9), store, quarantine.blame) as transfers:
-        yield Stage(store, Scene("peer"), Scene("upstream"), quarantine, transfers)
+        yield Node(store, source("peer"), source("upstream"), quarantine, transfers)
 
 
 @pytest.fixture
-async def stage(tmp_path: Path) -> AsyncGenerator[Stage]:
+async def node(tmp_path: Path) -> AsyncGenerator[Node]:
     """With a store that keeps what passes through."""
-    async with staged(OciLayout(tmp_path, 10**8), tmp_path) as stage:
-        yield stage
+    async with node_with(OciLayout(tmp_path, 10**8), tmp_path) as node:
+        yield node
 
 
 @pytest.fixture
-async def relaying(tmp_path: Path) -> AsyncGenerator[Stage]:
+async def relaying(tmp_path: Path) -> AsyncGenerator[Node]:
     """With a runtime that keeps its own."""
-    async with staged(Runtime("store"), tmp_path) as stage:
-        yield stage
+    async with node_with(FakeStore(), tmp_path) as node:
+        yield node
 
 
 async def read(content: Content) -> bytes:
     return await read_all(content.body, len(LARGE))
 
 
-async def test_a_peer_is_asked_before_upstream(stage: Stage) -> None:
-    stage.peers.objects[DIGEST] = stage.upstream.objects[DIGEST] = DATA
-    content = await stage.pull.open(BLOB)
+async def test_a_peer_is_asked_before_upstream(node: Node) -> None:
+    node.peers.objects[DIGEST] = node.upstream.objects[DIGEST] = DATA
+    content = await node.pull.open(BLOB)
     assert (content.origin, await read(content)) == ("peer", DATA)
-    assert stage.upstream.asked == []
+    assert node.upstream.asked == []
 
 
-async def test_what_passed_through_whole_is_given_by_the_store_next_time(stage: Stage) -> None:
-    stage.upstream.objects[DIGEST] = DATA
-    assert (await read(await stage.pull.open(BLOB))) == DATA
-    content = await stage.pull.open(BLOB)
+async def test_what_passed_through_whole_is_given_by_the_store_next_time(node: Node) -> None:
+    node.upstream.objects[DIGEST] = DATA
+    assert (await read(await node.pull.open(BLOB))) == DATA
+    content = await node.pull.open(BLOB)
     assert (content.origin, await read(content)) == ("store", DATA)
-    assert len(stage.upstream.asked) == 1
+    assert len(node.upstream.asked) == 1
 
 
-async def test_what_passed_through_in_part_is_not_kept(stage: Stage) -> None:
-    stage.upstream.objects[DIGEST] = DATA
-    assert await read(await stage.pull.open(BLOB.in_part(ByteRange(10, 19)))) == DATA[10:20]
-    assert (await stage.pull.open(BLOB)).origin == "upstream"
+async def test_what_passed_through_in_part_is_not_kept(node: Node) -> None:
+    node.upstream.objects[DIGEST] = DATA
+    assert await read(await node.pull.open(BLOB.in_part(ByteRange(10, 19)))) == DATA[10:20]
+    assert (await node.pull.open(BLOB)).origin == "upstream"
 
 
 @pytest.mark.parametrize("failure", [NotFoundError("stale"), UnavailableError("down")])
-async def test_peers_that_fail_are_made_good_by_upstream(stage: Stage, failure: SourceError) -> None:
-    stage.peers.failure = failure
-    stage.upstream.objects[DIGEST] = DATA
-    assert (await stage.pull.open(BLOB)).origin == "upstream"
+async def test_peers_that_fail_are_made_good_by_upstream(node: Node, failure: SourceError) -> None:
+    node.peers.failure = failure
+    node.upstream.objects[DIGEST] = DATA
+    assert (await node.pull.open(BLOB)).origin == "upstream"
 
 
-async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_the_registry(stage: Stage) -> None:
+async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_the_registry(node: Node) -> None:
     """No client fetches the config `{}`, so no node has it."""
     layer = {"digest": str(DIGEST), "size": len(DATA)}
     document = {"mediaType": OCI_MANIFEST, "config": {"digest": str(Digest.of(b"{}")), "size": 2}, "layers": [layer]}
     manifest = json.dumps(document).encode()
-    stage.peers.objects = {DIGEST: DATA, Digest.of(manifest): manifest}
-    stage.upstream.failure = UnavailableError("down")
+    node.peers.objects = {DIGEST: DATA, Digest.of(manifest): manifest}
+    node.upstream.failure = UnavailableError("down")
     wanted = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), all_or_nothing=True)
-    assert await read(await AllOrNothing(stage.pull).open(wanted)) == manifest
-    assert await read(await stage.pull.open(replace(BLOB, reference=Digest.of(b"{}")))) == b"{}"
+    assert await read(await AllOrNothing(node.pull).open(wanted)) == manifest
+    assert await read(await node.pull.open(replace(BLOB, reference=Digest.of(b"{}")))) == b"{}"
 
 
-async def test_when_a_source_did_not_answer_the_object_is_not_called_unknown(stage: Stage) -> None:
-    stage.peers.failure = UnavailableError("down")
+async def test_when_a_source_did_not_answer_the_object_is_not_called_unknown(node: Node) -> None:
+    node.peers.failure = UnavailableError("down")
     with pytest.raises(UnavailableError):
-        await stage.pull.open(BLOB)
-    stage.peers.failure = None
+        await node.pull.open(BLOB)
+    node.peers.failure = None
     with pytest.raises(NotFoundError):
-        await stage.pull.open(BLOB)
+        await node.pull.open(BLOB)
 
 
-async def test_a_no_of_the_registry_is_passed_on(stage: Stage) -> None:
-    stage.upstream.failure = RefusedError(401, (("WWW-Authenticate", "Basic"),))
+async def test_a_no_of_the_registry_is_passed_on(node: Node) -> None:
+    node.upstream.failure = RefusedError(401, (("WWW-Authenticate", "Basic"),))
     with pytest.raises(RefusedError):
-        await stage.pull.open(BLOB)
+        await node.pull.open(BLOB)
     with pytest.raises(RefusedError):
-        await stage.pull.resolve(BLOB)
+        await node.pull.resolve(BLOB)
 
 
-async def test_an_object_that_breaks_off_goes_on_from_another_source_in_the_same_answer(stage: Stage) -> None:
-    stage.peers.objects[DIGEST] = stage.upstream.objects[DIGEST] = DATA
-    stage.peers.breaks_after = 300
-    content = await stage.pull.open(BLOB)
+async def test_an_object_that_breaks_off_goes_on_from_another_source_in_the_same_answer(node: Node) -> None:
+    node.peers.objects[DIGEST] = node.upstream.objects[DIGEST] = DATA
+    node.peers.breaks_after = 300
+    content = await node.pull.open(BLOB)
     assert await read(content) == DATA
-    assert stage.peers.asked == ["GET all", "GET bytes=300-", "GET bytes=600-", "GET bytes=900-"]
+    assert node.peers.asked == ["GET all", "GET bytes=300-", "GET bytes=600-", "GET bytes=900-"]
 
 
-async def test_an_object_that_breaks_off_goes_on_upstream_when_the_peers_are_gone(relaying: Stage) -> None:
+async def test_an_object_that_breaks_off_goes_on_upstream_when_the_peers_are_gone(relaying: Node) -> None:
     relaying.peers.objects[DIGEST] = relaying.upstream.objects[DIGEST] = DATA
     relaying.peers.breaks_after = 300
     content = await relaying.pull.open(BLOB)
@@ -290,21 +206,21 @@ async def test_a_file_of_the_store_that_breaks_off_goes_on_from_a_peer_and_is_he
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, held_s: float
 ) -> None:
     monkeypatch.setattr(pull_module, "UNREADABLE_S", held_s)
-    store = Runtime("store", {DIGEST: DATA}, breaks_after=300)
-    async with staged(store, tmp_path) as stage:
-        stage.peers.objects[DIGEST] = DATA
-        pull = stage.pull
+    store = FakeStore(objects={DIGEST: DATA}, breaks_after=300)
+    async with node_with(store, tmp_path) as node:
+        node.peers.objects[DIGEST] = DATA
+        pull = node.pull
         assert await read(await pull.open(BLOB)) == DATA
-        assert stage.peers.asked == ["GET bytes=300-"]
+        assert node.peers.asked == ["GET bytes=300-"]
         assert (await pull.open(BLOB)).origin == ("peer" if held_s else "store")
 
 
 async def test_a_file_of_a_layout_that_loses_its_end_while_it_is_read_costs_no_answer(
-    stage: Stage, tmp_path: Path
+    node: Node, tmp_path: Path
 ) -> None:
-    stage.upstream.objects[DIGEST] = DATA
-    assert await read(await stage.pull.open(BLOB)) == DATA
-    pull = stage.pull
+    node.upstream.objects[DIGEST] = DATA
+    assert await read(await node.pull.open(BLOB)) == DATA
+    pull = node.pull
     content = await pull.open(BLOB)
     assert content.origin == "store"
     os.truncate(tmp_path / "blobs" / "sha256" / DIGEST.hex, 300)
@@ -313,22 +229,22 @@ async def test_a_file_of_a_layout_that_loses_its_end_while_it_is_read_costs_no_a
     assert (rest.origin, await read(rest)) == ("upstream", DATA[300:])
 
 
-async def test_a_transfer_that_breaks_off_goes_on_from_a_peer(relaying: Stage) -> None:
-    class Slow(Scene):
+async def test_a_transfer_that_breaks_off_goes_on_from_a_peer(relaying: Node) -> None:
+    class Slow(FakeRegistry):
         """A registry from which a peer has the object as well by the time that it breaks off."""
 
         async def open(self, request: Request) -> Content:
             relaying.peers.objects[DIGEST] = DATA
             return await super().open(request)
 
-    relaying.upstream = Slow("upstream", {DIGEST: DATA}, breaks_after=300)
+    relaying.upstream = Slow(objects={DIGEST: DATA}, breaks_after=300)
     content = await relaying.pull.open(BLOB)
     assert await read(content) == DATA
     assert relaying.upstream.asked == ["GET all"]
     assert relaying.peers.asked == ["GET bytes=300-"]
 
 
-async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Stage) -> None:
+async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Node) -> None:
     relaying.peers.objects[DIGEST] = DATA
     relaying.peers.breaks_after = 1
     content = await relaying.pull.open(BLOB)
@@ -337,26 +253,26 @@ async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Stage) ->
     assert len(relaying.peers.asked) == 1 + RESUMES_MAX
 
 
-async def test_what_a_reader_leaves_half_way_is_kept_whole_by_a_store_that_keeps_things(stage: Stage) -> None:
-    stage.peers.objects[DIGEST] = DATA
-    content = await stage.pull.open(BLOB)
+async def test_what_a_reader_leaves_half_way_is_kept_whole_by_a_store_that_keeps_things(node: Node) -> None:
+    node.peers.objects[DIGEST] = DATA
+    content = await node.pull.open(BLOB)
     await content.body.aclose()
     async with asyncio.timeout(5):
-        while (await stage.pull.open(BLOB)).origin != "store":
+        while (await node.pull.open(BLOB)).origin != "store":
             await asyncio.sleep(0.01)
 
 
-async def test_wrong_bytes_are_never_kept_nor_given_whole_where_they_are_hashed(stage: Stage) -> None:
+async def test_wrong_bytes_are_never_kept_nor_given_whole_where_they_are_hashed(node: Node) -> None:
     wrong = LARGE[:-1] + b"x"
-    stage.peers.objects[Digest.of(LARGE)] = wrong
-    content = await stage.pull.open(BLOB.by_digest(Digest.of(LARGE)))
+    node.peers.objects[Digest.of(LARGE)] = wrong
+    content = await node.pull.open(BLOB.by_digest(Digest.of(LARGE)))
     with pytest.raises(CorruptError):
         await read(content)
     with pytest.raises(NotFoundError):
-        await stage.store.open(BLOB.by_digest(Digest.of(LARGE)))
+        await node.store.open(BLOB.by_digest(Digest.of(LARGE)))
 
 
-async def test_what_a_peer_has_whole_is_relayed_and_not_shared(relaying: Stage) -> None:
+async def test_what_a_peer_has_whole_is_relayed_and_not_shared(relaying: Node) -> None:
     relaying.peers.objects[DIGEST] = DATA
     for _ in range(2):
         assert await read(await relaying.pull.open(BLOB)) == DATA
@@ -364,7 +280,7 @@ async def test_what_a_peer_has_whole_is_relayed_and_not_shared(relaying: Stage) 
 
 
 async def test_what_is_verified_before_its_first_byte_is_fetched_from_a_peer_once_for_all_who_want_it(
-    relaying: Stage,
+    relaying: Node,
 ) -> None:
     data = LARGE[:1_000_000]
     relaying.peers.objects[Digest.of(data)] = data
@@ -374,7 +290,7 @@ async def test_what_is_verified_before_its_first_byte_is_fetched_from_a_peer_onc
     assert relaying.peers.asked == ["GET all"]
 
 
-async def test_what_comes_from_upstream_is_asked_for_once_by_many(relaying: Stage) -> None:
+async def test_what_comes_from_upstream_is_asked_for_once_by_many(relaying: Node) -> None:
     relaying.upstream.objects[DIGEST] = DATA
     contents = await asyncio.gather(*(relaying.pull.open(BLOB) for _ in range(20)))
     assert await asyncio.gather(*map(read, contents)) == [DATA] * 20
@@ -382,30 +298,30 @@ async def test_what_comes_from_upstream_is_asked_for_once_by_many(relaying: Stag
 
 
 async def test_a_small_object_is_shared_without_a_file(tmp_path: Path) -> None:
-    store = Runtime("store")
+    store = FakeStore()
     quarantine = Quarantine(time.monotonic, lambda: store.answering_since, Metrics().quarantine())
     async with Transfers(Spool(tmp_path, 0), store, quarantine.blame) as transfers:
-        stage = Stage(store, Scene("peer"), Scene("upstream", {DIGEST: DATA}), quarantine, transfers)
-        contents = await asyncio.gather(*(stage.pull.open(BLOB) for _ in range(5)))
+        node = Node(store, source("peer"), source("upstream", {DIGEST: DATA}), quarantine, transfers)
+        contents = await asyncio.gather(*(node.pull.open(BLOB) for _ in range(5)))
         assert await asyncio.gather(*map(read, contents)) == [DATA] * 5
         assert [content.source for content in contents] == ["upstream", *["in_flight"] * 4]
         followed = await InFlight(transfers).open(BLOB)
         assert await read(followed) == DATA
-    assert stage.upstream.asked == ["GET all"]
+    assert node.upstream.asked == ["GET all"]
 
 
-async def deliver_wrong(stage: Stage) -> tuple[Request, Digest]:
+async def deliver_wrong(node: Node) -> tuple[Request, Digest]:
     """A peer gives wrong bytes of a large object, and leaves the index; the registry has the right ones."""
     digest = Digest.of(LARGE)
-    stage.peers.objects[digest] = b"x" + LARGE[1:]
-    stage.upstream.objects[digest] = LARGE
-    assert await read(await stage.pull.open(BLOB.by_digest(digest))) != LARGE
-    stage.peers.objects.clear()
+    node.peers.objects[digest] = b"x" + LARGE[1:]
+    node.upstream.objects[digest] = LARGE
+    assert await read(await node.pull.open(BLOB.by_digest(digest))) != LARGE
+    node.peers.objects.clear()
     return BLOB.by_digest(digest), digest
 
 
 async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_blames_nobody(
-    relaying: Stage, monkeypatch: pytest.MonkeyPatch
+    relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     request, digest = await deliver_wrong(relaying)
@@ -414,13 +330,13 @@ async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_bla
     content = await relaying.pull.open(request)
     assert relaying.quarantine.trusted(digest, [bad]) == []
     assert (await read(content), content.origin) == (LARGE, "upstream")
-    assert relaying.upstream.past_mirrors, "a cache may have the same wrong bytes"
+    assert relaying.upstream.opened[-1].past_mirrors, "a cache may have the same wrong bytes"
     relaying.quarantine.heard(ContentAdded(digest))
     assert relaying.quarantine.trusted(digest, [bad]) == [bad], "only a wrong hash excludes a holder"
 
 
 async def test_before_a_retry_the_relays_of_what_was_not_committed_are_asked_who_gave_it(
-    relaying: Stage, monkeypatch: pytest.MonkeyPatch
+    relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     relaying.peers.relays, relaying.says = ["relay"], {"bob"}
@@ -434,7 +350,7 @@ async def test_before_a_retry_the_relays_of_what_was_not_committed_are_asked_who
 
 
 async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
-    relaying: Stage, monkeypatch: pytest.MonkeyPatch
+    relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     digest = Digest.of(LARGE)
@@ -451,7 +367,7 @@ async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
 
 
 async def test_a_client_that_keeps_images_elsewhere_makes_nobody_suspect(
-    relaying: Stage, monkeypatch: pytest.MonkeyPatch
+    relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     digest = Digest.of(LARGE)
@@ -463,7 +379,7 @@ async def test_a_client_that_keeps_images_elsewhere_makes_nobody_suspect(
         assert relaying.quarantine.trusted(digest, [holder]) == [holder]
 
 
-async def test_with_verify_always_nobody_gets_the_end_of_wrong_bytes(relaying: Stage) -> None:
+async def test_with_verify_always_nobody_gets_the_end_of_wrong_bytes(relaying: Node) -> None:
     digest = Digest.of(LARGE)
     relaying.peers.objects[digest] = b"x" + LARGE[1:]
     content = await relaying.verifying_pull.open(BLOB.by_digest(digest))
@@ -481,7 +397,7 @@ async def test_with_verify_always_nobody_gets_the_end_of_wrong_bytes(relaying: S
     assert relaying.quarantine.trusted(digest, [Holder(Target("peer", "1.1"), "", "")]) == []
 
 
-async def test_with_verify_always_nodes_come_together_as_ever_but_not_for_what_is_in_doubt(relaying: Stage) -> None:
+async def test_with_verify_always_nodes_come_together_as_ever_but_not_for_what_is_in_doubt(relaying: Node) -> None:
     doubted = Digest.of(LARGE)
     relaying.upstream.objects = {DIGEST: DATA, doubted: LARGE}
     relaying.quarantine.blame(doubted, ["ann", "bob"])
@@ -491,7 +407,7 @@ async def test_with_verify_always_nodes_come_together_as_ever_but_not_for_what_i
         assert (What.LED in [step.what for step in request.trace.steps]) == leads
 
 
-async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_whole(relaying: Stage) -> None:
+async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_whole(relaying: Node) -> None:
     relaying.upstream.objects[Digest.of(LARGE)] = LARGE
     request = BLOB.by_digest(Digest.of(LARGE)).in_part(ByteRange.starting_at(9_000_000))
     assert await read(await relaying.verifying_pull.open(request)) == LARGE[9_000_000:]
@@ -499,36 +415,26 @@ async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_wh
 
 
 @pytest.mark.parametrize(
-    ("client", "login", "holds", "is_early"),
-    [
-        ("containerd/2.1.9", None, False, True),
-        ("containerd/2.1.9", None, True, False),
-        ("containerd/2.1.9", "Bearer a", False, False),
-        ("crane", None, False, False),
-    ],
+    ("client", "holds", "is_early"),
+    [("containerd/2.1.9", False, True), ("containerd/2.1.9", True, False), ("crane", False, False)],
 )
-async def test_a_runtime_that_was_told_what_a_tag_means_finds_what_it_lacks_at_hand(
-    relaying: Stage, client: str, login: str | None, holds: bool, is_early: bool
+async def test_the_small_objects_of_a_manifest_are_fetched_ahead_for_a_runtime_that_lacks_them(
+    relaying: Node, client: str, holds: bool, is_early: bool
 ) -> None:
     config = {"mediaType": OCTET_STREAM, "digest": str(DIGEST), "size": len(DATA)}
     manifest = json.dumps({"mediaType": OCI_MANIFEST, "config": config, "layers": []}).encode()
 
-    class Registry(Scene):
+    class Registry(FakeRegistry):
         async def open(self, request: Request) -> Content:
             content = await super().open(request)
             return replace(content, descriptor=replace(content.descriptor, media_type=OCI_MANIFEST))
 
-    relaying.upstream = Registry("upstream", {DIGEST: DATA, Digest.of(manifest): manifest})
+    relaying.upstream = Registry(objects={DIGEST: DATA, Digest.of(manifest): manifest}, first_byte_s=0.0)
     pull = relaying._pull(verify_all=False, holds=holds)
-    named = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), authorization=login, user_agent=client)
-    pull.named(named)
+    request = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), user_agent=client)
+    assert await read(await pull.open(request)) == manifest
     await asyncio.sleep(0.05)
-    assert len(relaying.upstream.asked) == 2 * is_early
-    at_hand = pull.at_hand(replace(BLOB, user_agent=client))
-    if is_early:
-        assert await read(await pull.open(named)) == manifest
-        assert (at_hand.source, await read(at_hand), len(relaying.upstream.asked)) == ("upstream", DATA, 2)
-        assert pull.at_hand(replace(BLOB, repository=Repository("other.test", "lib/app"))) is None
-    else:
-        assert at_hand is None
+    assert len(relaying.upstream.asked) == 1 + is_early
+    content = await pull.open(replace(BLOB, user_agent=client))
+    assert (content.source, await read(content), len(relaying.upstream.asked)) == ("upstream", DATA, 2)
     await pull.aclose()

@@ -118,7 +118,7 @@ class IgnoresRange(FakeRegistry):
 
     async def open(self, request):
         content = await super().open(request)
-        chunks = read_chunks(FakeConnection(self, range(len(DATA))))
+        chunks = read_chunks(FakeConnection(self, range(len(DATA)), DATA))
         response = SimpleNamespace(at_hand=bytes, read=lambda _: anext(chunks), wake_for=lambda _: None, close=bytes)
         content.body = streamed_body.StreamedBody(response, content.positions.start, len(content.positions))
         await content.body.start()

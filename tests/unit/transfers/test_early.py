@@ -6,8 +6,7 @@ import asyncio
 
 from mirror.errors import NotFoundError
 from mirror.oci import Digest, Repository
-from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, SAME_PULL_S, EarlyFetches, Image
-from tests.simulated_time import run
+from mirror.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, EarlyFetches, Image
 
 SMALL, LARGE = 1000, EARLY_BYTES_MAX + 1
 
@@ -78,18 +77,3 @@ async def test_few_images_are_remembered() -> None:
     await asyncio.sleep(0)
     assert fetched == [name(AHEAD)]
     await early.aclose()
-
-
-def test_a_manifest_that_comes_twice_in_one_pull_begins_nothing_twice() -> None:
-    async def scene() -> None:
-        early, fetched = EarlyFetches(), []
-
-        async def fetch(digest: Digest) -> None:
-            fetched.append(digest)
-
-        for number, pause_s in ((0, 0.1), (0, 0.1), (1, 2 * SAME_PULL_S), (1, 0.1)):
-            early.expect(Repository("registry.test", "lib/app"), {name(number): SMALL}, fetch)
-            await asyncio.sleep(pause_s)
-        assert fetched == [name(0), name(1), name(1)]
-
-    run(scene())

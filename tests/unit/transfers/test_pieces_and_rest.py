@@ -8,10 +8,13 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from mirror.content.gaps import Gaps, open_rest
+from mirror.content.gaps import Gaps
 from mirror.content.pieces import GapsPiece, Piece
+from mirror.content.resuming import resuming
 from mirror.content.source import Content, Request, read_all
+from mirror.errors import UnavailableError
 from mirror.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.retired.rest import open_rest
 from mirror.swarm.pieces import Pieces
 from mirror.transfers.spool import Spool
 from mirror.transfers.transfer import Transfer
@@ -68,7 +71,8 @@ async def test_a_new_leader_asks_the_registry_for_what_it_lacks_by_then(tmp_path
     for piece in (0, 1, 2, 5):
         await put(gaps, piece)
     registry = Registry(gaps)
-    content = await open_rest(registry, replace(BLOB, gaps=gaps))
+    request = replace(BLOB, gaps=gaps)
+    content = resuming(registry, request, await registry.open(request.behind_pieces()), 0)
     assert registry.asked_from == [3 * EACH]
     assert content.positions == range(len(DATA))
     transfer = Transfer(content, file, lambda _: None, gaps)
@@ -78,7 +82,31 @@ async def test_a_new_leader_asks_the_registry_for_what_it_lacks_by_then(tmp_path
     await transfer.aclose()
 
 
-async def test_whoever_has_all_by_then_asks_for_the_last_piece_alone(tmp_path: Path) -> None:
+async def test_a_transfer_that_resumes_does_not_fetch_the_pieces_that_arrived_during_the_search(tmp_path):
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+
+    class NoPieces(InOrder):
+        async def pieces(self):
+            yield GapsPiece(gaps, len(DATA), failure="the leader is gone")
+            raise UnavailableError("the leader is gone")
+
+    class Search(Registry):
+        async def open(self, request):
+            for piece in range(4):
+                await put(gaps, piece)
+            return await super().open(request.behind_pieces())
+
+    search = Search(gaps)
+    content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), NoPieces(0), "peer")
+    transfer = Transfer(resuming(search, replace(BLOB, gaps=gaps), content), file, lambda _: None, gaps)
+    assert await read_all((await transfer.open(BLOB, verified=False)).body, len(DATA)) == DATA
+    assert search.asked_from == [4 * EACH]
+    await transfer.aclose()
+
+
+async def test_a_node_that_has_all_pieces_by_then_asks_for_the_last_one(tmp_path: Path) -> None:
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     assert file is not None
     gaps = Gaps(file, len(DATA))

@@ -1,21 +1,18 @@
-"""A blob that comes slowly from a peer, and is followed over HTTP: few steps, the right bytes, and a clean end."""
+"""A blob that comes slowly from a peer, and is followed over HTTP: the right bytes, and a clean end."""
 
 import asyncio
 import socket
-import threading
 from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
 
 from mirror.content.pieces import SocketPiece
-from mirror.content.rounds import Rounds
 from mirror.content.source import Content, read_all
 from mirror.errors import UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import OCTET_STREAM, Descriptor
 from mirror.registry.endpoints import create_registry
-from mirror.server import sendfile
 from mirror.transfers.single_flight import InFlight
 from tests.fakes import DATA, DIGEST
 from tests.serving import HOST, serving
@@ -71,32 +68,7 @@ async def dripping(directory):
         await asyncio.gather(client, return_exceptions=True)
 
 
-def count_calls(monkeypatch, owner, name):
-    calls, real = [], getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *given, **named: (calls.append(1), real(*given, **named))[1])
-    return calls
-
-
-async def test_what_comes_slowly_is_taken_in_rounds_and_followed_by_one_mover(tmp_path, monkeypatch):
-    rounds, movers = count_calls(monkeypatch, Rounds, "run"), count_calls(monkeypatch, sendfile.FileMover, "__init__")
-    async with dripping(tmp_path) as (theirs, answer):
-        assert rounds
-        assert len(movers) == 1
-        slow = len(rounds)
-        theirs.write(DATA[SLOW_BYTES:])
-        assert await answer.read() == DATA[SLOW_BYTES:]
-        assert len(rounds) - slow < 10, "a link that has become fast is not held to the ticks"
-
-
-async def test_without_a_thread_for_rounds_it_comes_all_the_same(tmp_path, monkeypatch):
-    start = threading.Thread.start
-
-    def refuse_rounds(thread):
-        if thread.name == "rounds":
-            raise RuntimeError("can't start new thread")
-        start(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", refuse_rounds)
+async def test_a_follower_gets_the_right_bytes_when_a_slow_link_becomes_fast(tmp_path):
     async with dripping(tmp_path) as (theirs, answer):
         theirs.write(DATA[SLOW_BYTES:])
         assert await answer.read() == DATA[SLOW_BYTES:]
@@ -107,11 +79,3 @@ async def test_a_follower_that_waits_hears_when_the_source_breaks_off(tmp_path):
         theirs.close()
         with pytest.raises(aiohttp.ClientPayloadError):
             await answer.read()
-
-
-async def test_a_pause_that_ends_a_mover_does_not_end_the_answer(tmp_path, monkeypatch):
-    monkeypatch.setattr(sendfile, "DISK_S", 0.2)
-    async with dripping(tmp_path) as (theirs, answer):
-        await asyncio.sleep(0.6)
-        theirs.write(DATA[SLOW_BYTES:])
-        assert await answer.read() == DATA[SLOW_BYTES:]

@@ -35,45 +35,17 @@ from mirror.errors import (
 from mirror.observability.metrics import Metrics
 from mirror.oci import ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.registry.endpoints import create_registry
-from mirror.stores import Ingest, StoreEvent
 from mirror.transfers import spool, spool_window, transfer
 from mirror.transfers.single_flight import InFlight, Shared, Transfers
 from mirror.transfers.spool import PUNCH_BYTES, Spool
-from tests.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry
+from mirror.transfers.writer import GATHERED_BYTES_MAX
+from tests.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry, FakeStore
 from tests.serving import serving
 from tests.simulated_time import run
 
 SMALL = DATA[:1_000_000]
 SMALL_BLOB = BLOB.by_digest(Digest.of(SMALL))
 SOON_S = 5.0
-
-
-class Nothing:
-    """A store that has nothing and keeps nothing."""
-
-    keeps = False
-    answering_since = None
-
-    async def resolve(self, request: Request) -> Descriptor:
-        raise NotFoundError("nothing")
-
-    async def open(self, request: Request) -> Content:
-        raise NotFoundError("nothing")
-
-    async def ingest(self, request: Request, size: int) -> Ingest | None:
-        return None
-
-    async def origins(self, digest: Digest) -> frozenset[Repository]:
-        return frozenset()
-
-    async def referring(self, subject: Digest) -> dict[Digest, bytes]:
-        return {}
-
-    async def remember(self, request: Request, digest: Digest) -> None:
-        """Nothing."""
-
-    def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        raise AssertionError("a transfer does not watch the store")
 
 
 @dataclass
@@ -100,7 +72,7 @@ class Place:
 async def place(directory: Path, bytes_max: int = 10**9) -> AsyncGenerator[Place]:
     corrupt: list[tuple[Digest, list[str], list[str]]] = []
     async with Transfers(
-        Spool(directory, bytes_max), Nothing(), lambda digest, *who: corrupt.append((digest, *who))
+        Spool(directory, bytes_max), FakeStore(), lambda digest, *who: corrupt.append((digest, *who))
     ) as transfers:
         yield Place(transfers, corrupt)
 
@@ -185,33 +157,6 @@ async def test_a_reader_begins_where_it_wants_while_the_object_grows(tmp_path: P
         assert await early == DATA[6_000_000:]
         assert await part == DATA[100:200]
         assert len(source.opened) == 1
-
-
-@pytest.mark.parametrize("slow", [False, True])
-async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
-) -> None:
-    monkeypatch.setattr(transfer, "CLIENT_S", 0.1 if slow else 60.0)
-    source = FakeRegistry(open_until=100_000)
-    async with place(tmp_path) as here, AsyncExitStack() as stack:
-        contents = [await here.open(source), await InFlight(here.transfers).open(BLOB)]
-        client, peer = [await stack.enter_async_context(aclosing(content.body.pieces())) for content in contents]
-        for reader in (client, peer):
-            piece = await anext(reader)
-            assert isinstance(piece, FilePiece)
-            piece.sent = piece.length
-            assert piece.length == 100_000, "the first bytes come at once"
-        more = asyncio.ensure_future(anext(client))
-        source.open_until = 200_000
-        assert isinstance(await anext(peer), FilePiece)
-        if not slow:
-            await asyncio.sleep(0.05)
-            assert not more.done()
-            source.open_until = len(DATA)
-        piece = await more
-        assert isinstance(piece, FilePiece)
-        assert piece.length == 100_000 if slow else piece.length >= transfer.CLIENT_BYTES
-        source.open_until = len(DATA)
 
 
 async def test_a_part_that_nobody_fetches_does_not_fetch_the_whole(tmp_path: Path) -> None:
@@ -338,7 +283,7 @@ async def test_it_runs_only_so_far_ahead_of_its_foremost_reader(
     async with place(tmp_path) as here:
         content = await here.open(source)
         await asyncio.sleep(0.2)
-        assert source.given <= 2_000_000 + 2 * CHUNK_BYTES
+        assert source.given <= 2_000_000 + 3 * (GATHERED_BYTES_MAX + CHUNK_BYTES), "one batch is written, and two wait"
         assert await read_all(content.body, len(DATA)) == DATA
 
 
@@ -931,7 +876,7 @@ async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_clien
         assert await read_all(rest.body, len(DATA)) == DATA[4_000_000:]
         for each in (content, rest):
             assert (each.givers, each.relays) == (["upstream", "peer"], ["rae"])
-        assert source.opened[-1] == BLOB.in_part(ByteRange.starting_at(5_000_000))
+        assert source.opened[-1].range == ByteRange.starting_at(5_000_000)
         assert await here.read(source) == DATA
         assert len(source.opened) == 2
 

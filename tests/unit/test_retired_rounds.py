@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from mirror.content.rounds import Rounds
 from mirror.content.threads import NoThreadError
+from mirror.retired.rounds import Rounds
 
 TICK_S = 0.02
 
