@@ -30,6 +30,10 @@ _UNSATISFIED_RANGE = re.compile(rf"bytes \*/(\d{{1,{SIZE_DIGITS_MAX}}})")
 _QUERY = re.compile(r"\?\S+")
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}")
 
+REGISTRY_SILENCE_S: Final = 330.0
+"""How long a registry may pause within a blob. This is longer than the five minutes that containerd waits by default
+(`image_pull_progress_timeout`). `mirror.content.resuming` looks for another source much sooner."""
+
 OPENED: Final = frozenset({200, 206, 416})
 """The answers to a GET that say something of the object: its bytes, some of them, or that it ends before the range."""
 

@@ -1,5 +1,4 @@
-"""What the HTTP/1.1 clients for registries and for peers share: the message format and the pool of idle connections.
+"""The HTTP/1.1 client that registries and peers are asked with: `messages`, `connection`, `response` and `pool`.
 
-The clients differ in how they read a body. A registry's goes through Python (`mirror.upstream.connection`). A peer's
-stays in the socket, so that the kernel can move it (`mirror.peers.connection`).
+`mirror.upstream.client` adds proxies, redirects and the address guard. `mirror.peers.client` adds the peers' deadlines.
 """

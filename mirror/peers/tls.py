@@ -13,7 +13,6 @@ import logging
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from mirror.error_words import in_words
 from mirror.tls import tls_context
@@ -39,18 +38,17 @@ class PeerTls:
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
-        self._seen: object = None
         try:
             self._server, self._client = self._read()
         except (OSError, ValueError) as error:
             raise TlsFilesError(f"the TLS files cannot be used: {in_words(error)}") from error
         self._seen = self._state()
-        self._door = _context(files, server_side=True)
-        self._door.sni_callback = self._choose
+        self._listener = _context(files, server_side=True)
+        self._listener.sni_callback = self._choose
 
     def server_context(self) -> ssl.SSLContext:
         """For a server as long as it runs: each connection gets the certificates of its time."""
-        return self._door
+        return self._listener
 
     def client_context(self) -> ssl.SSLContext:
         """For one new connection."""
@@ -78,7 +76,7 @@ class PeerTls:
 
     def _state(self) -> object:
         """What changes when a file does (a link of Kubernetes' to another one, too)."""
-        state: list[Any] = []
+        state: list[object] = []
         for file in (self._files.certificate, self._files.key, self._files.authority):
             try:
                 found = file.stat()

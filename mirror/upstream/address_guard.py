@@ -16,7 +16,6 @@ from __future__ import annotations
 import errno
 import socket
 from contextlib import suppress
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -54,11 +53,8 @@ _LAST_32_BITS: Final = tuple(
 _SITE_NAT64: Final = IPv6Network("64:ff9b:1::/48")
 """NAT64 of a site's own, RFC 8215."""
 _PORTS: Final = {"http": 80, "https": 443}
-REMEMBERED_MAX: Final = 256
-"""Hosts that were looked at: most of those that are asked repeat."""
 
 
-@lru_cache(REMEMBERED_MAX)
 def is_refused(text: str) -> bool:
     """Whether an address is one that only the node itself should reach."""
     address = ip_address(text.partition("%")[0])
@@ -69,16 +65,36 @@ def is_refused(text: str) -> bool:
 
 
 class AddressGuard:
-    """Both ends of connecting: `resolver` looks names up, `open_socket` decides on what they mean.
+    """Both ends of connecting: `resolve` looks names up, and `open_socket` checks the addresses.
 
-    `configured` gives the URLs that the operator set, at each decision anew. It fits aiohttp too, whose middleware
-    `check_request` is.
+    `configured` returns the URLs that the operator set, and is called for each decision. aiohttp can use the guard too,
+    with `resolver` and the middleware `check_request`.
     """
 
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:
         self._configured = configured
         self._resolved: dict[tuple[str, int], frozenset[str]] = {}
-        self.resolver = _Resolver(self._note)
+        self._names = Names()
+
+    @property
+    def resolver(self) -> AddressGuard:
+        """The guard itself, as aiohttp's resolver."""
+        return self
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        """Look a name up. The addresses of a configured name are allowed from then on. Raises `OSError`."""
+        if host == "invalid" or host.endswith(".invalid"):
+            raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
+        results = await self._names.look_up(host, port, family)
+        if (place := (host.lower(), port)) in self._places():
+            self._resolved[place] = frozenset(_address(each["host"]) or each["host"] for each in results)
+        return results
+
+    async def close(self) -> None:
+        """Cancel the look-ups in progress."""
+        await self._names.close()
 
     def check_url(self, url: str) -> None:
         """Refuse an address that stands in the URL itself. Raises `OSError`."""
@@ -117,32 +133,6 @@ class AddressGuard:
     def _places(self) -> list[tuple[str, int]]:
         return [_host_and_port(url) for url in self._configured()]
 
-    def _note(self, host: str, port: int, addresses: Iterable[str]) -> None:
-        """Remember where a configured name leads to; others are judged by their addresses alone."""
-        place = host.lower(), port
-        if place in self._places():
-            self._resolved[place] = frozenset(_address(each) or each for each in addresses)
-
-
-class _Resolver:
-    """The names of registries; what they mean is told on."""
-
-    def __init__(self, note: Callable[[str, int, Iterable[str]], None]) -> None:
-        self._note = note
-        self._names = Names()
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        if host == "invalid" or host.endswith(".invalid"):
-            raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
-        results = await self._names.look_up(host, port, family)
-        self._note(host, port, [result["host"] for result in results])
-        return results
-
-    async def close(self) -> None:
-        await self._names.close()
-
 
 def _carried(address: IPv4Address | IPv6Address) -> list[IPv4Address]:
     """The IPv4 addresses that an IPv6 one carries."""
@@ -172,7 +162,6 @@ def _carried_by_site_nat64(octets: bytes) -> list[IPv4Address]:
     return carried
 
 
-@lru_cache(REMEMBERED_MAX)
 def _address(host: str) -> str | None:
     """The address that a host is, also one that is written as only the C library reads it (`127.1`, `0x7f000001`)."""
     with suppress(ValueError):

@@ -3,8 +3,8 @@
 It holds no credentials and no cookies, and decodes nothing. Each URL, including that of a redirect, passes the guard
 (`mirror.upstream.address_guard`) and goes through the proxy that the environment sets for it.
 
-Source: RFC 9110 section 15.4 (redirection); RFC 9112 section 9.3.1 (retrying requests); containerd's
-core/remotes/docker/resolver.go (`CheckRedirect`, `NewHTTPFallback`).
+Source: RFC 9110 section 15.4 (redirection); containerd's core/remotes/docker/resolver.go
+(`CheckRedirect`, `NewHTTPFallback`).
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING, Final
 from mirror.error_words import in_words
 from mirror.http1.messages import write_request
 from mirror.http1.pool import Pool
-from mirror.upstream.connecting import LOGIN_WANTED, ConnectError, Connector, ProxyRefusedError, Route
-from mirror.upstream.connection import Connection, NoAnswerError
+from mirror.http1.response import exchange
+from mirror.upstream.connecting import HEAD_BYTES_MAX, LOGIN_WANTED, ConnectError, Dialer, ProxyRefusedError, Route
 from mirror.upstream.redirects import Challengers, is_same_server
 from mirror.upstream.urls import Url
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from mirror.http1.connection import Connection
+    from mirror.http1.response import Response
     from mirror.upstream.address_guard import AddressGuard
-    from mirror.upstream.connection import Response
     from mirror.upstream.proxies import Proxies
 
     Fields = Sequence[tuple[str, str]]
@@ -55,12 +56,10 @@ class Client:
     def __init__(self, guard: AddressGuard, proxies: Proxies, *, connect_s: float, silence_s: float) -> None:
         self._guard = guard
         self._proxies = proxies
-        self._connector = Connector(guard, connect_s)
+        self._dialer = Dialer(guard, connect_s)
         self._silence_s = silence_s
         self._challengers = Challengers()
-        self._open: dict[Connection, Route] = {}
-        self._idle: Pool[Connection] = Pool(IDLE_S, IDLE_MAX)
-        self._all_closed = asyncio.Event()
+        self._pool = Pool(IDLE_S, IDLE_MAX)
 
     async def request(
         self,
@@ -106,13 +105,8 @@ class Client:
 
     async def aclose(self) -> None:
         """Close all connections; responses in progress break off."""
-        self._idle.close()
-        while self._open:
-            self._all_closed.clear()
-            for connection in list(self._open):
-                connection.close()
-            await self._all_closed.wait()
-        await self._connector.aclose()
+        self._pool.close(in_use=True)
+        await self._dialer.aclose()
 
     async def _ask_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
         """Use plain HTTP only if the server has shown that it does not speak TLS."""
@@ -149,7 +143,6 @@ class Client:
         return await self._ask(method, url, headers, last)
 
     async def _ask(self, method: str, url: Url, headers: Fields, tls: Tls) -> Response:
-        """The server may have just closed an idle connection, so a request without a response is sent again."""
         server = url.origin
         self._guard.check_place(server.host, server.port)
         route = Route(server, self._proxy(url), tls)
@@ -158,43 +151,28 @@ class Client:
             own.append(("Proxy-Authorization", route.proxy.login))
         target = f"{server}{url.target}" if route.is_forwarded else url.target
         request = write_request(method, target, [*without(own, headers), *headers])
-        if (idle := self._idle.take(route)) is not None:
-            try:
-                return await self._exchange(idle, route, method, request)
-            except NoAnswerError:
-                pass
-        connection = await self._connector.connect(
-            route, lambda: Connection(lambda free: self._idle.put(route, free), self._lost)
+        response = await self._pool.request(
+            route, lambda: self._dialer.connect(route), lambda connection: self._exchange(connection, request)
         )
-        if connection.is_open:
-            self._open[connection] = route
-        return await self._exchange(connection, route, method, request)
-
-    async def _exchange(self, connection: Connection, route: Route, method: str, request: bytes) -> Response:
-        response = connection.send(request, self._silence_s, has_body=method != "HEAD")
-        try:
-            await response.begin()
-        except BaseException:
-            response.close()
-            raise
         if response.status == LOGIN_WANTED and route.is_forwarded and route.proxy:
             response.close()
             raise ProxyRefusedError(route.proxy, response.status)
         return response
 
+    async def _exchange(self, connection: Connection, request: bytes) -> Response:
+        async with asyncio.timeout(self._silence_s):
+            response = await exchange(self._pool, connection, request, HEAD_BYTES_MAX)
+        response.silence_s = self._silence_s
+        return response
+
     def _is_connected(self, url: Url, tls: Tls) -> bool:
-        return Route(url.origin, self._proxy(url), tls) in self._open.values()
+        return self._pool.is_connected(Route(url.origin, self._proxy(url), tls))
 
     def _proxy(self, url: Url) -> Url | None:
         proxy = self._proxies.find(str(url.origin)) if self._proxies.urls else None
         if proxy is not None and proxy.startswith("socks"):
             raise ValueError("the agent cannot use a SOCKS proxy: name an HTTP proxy, or list the registry in NO_PROXY")
         return None if proxy is None else Url.parse(proxy)
-
-    def _lost(self, connection: Connection) -> None:
-        self._open.pop(connection, None)
-        if not self._open:
-            self._all_closed.set()
 
 
 def without(fields: Fields, others: Fields) -> list[tuple[str, str]]:

@@ -8,24 +8,29 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from contextlib import contextmanager
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohappyeyeballs import start_connection
 
+from mirror import released
 from mirror.content.threads import in_thread_or_here
+from mirror.http1.connection import Connection
 from mirror.http1.messages import write_request
+from mirror.http1.response import request_head
 from mirror.tls import tls_context
-from mirror.upstream.connection import Connection
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from aiohappyeyeballs import AddrInfoType
+    from collections.abc import Iterator
 
     from mirror.upstream.address_guard import AddressGuard
     from mirror.upstream.urls import Origin, Url
+else:
+    __getattr__ = released.names_of(__name__)
 
+HEAD_BYTES_MAX: Final = 512 * 1024
+"""The limit for a response's head. Some links to storage, and some policies for browsers, are unusually long."""
 NEXT_ADDRESS_S: Final = 0.25
 """After so long the next address of a name is tried as well."""
 LOGIN_WANTED: Final = 407
@@ -63,7 +68,7 @@ class ProxyRefusedError(OSError):
         super().__init__(f"the proxy {proxy.origin.address} answered {status}{advice}")
 
 
-class Connector:
+class Dialer:
     """Connects where the guard allows it, within `seconds` for all steps together."""
 
     def __init__(self, guard: AddressGuard, seconds: float) -> None:
@@ -71,79 +76,69 @@ class Connector:
         self._seconds = seconds
         self._contexts: dict[bool, asyncio.Task[ssl.SSLContext]] = {}
 
-    async def connect(self, route: Route, new: Callable[[], Connection]) -> Connection:
-        """A connection that `new` makes. Raises `OSError`."""
+    async def connect(self, route: Route) -> Connection:
+        """A connection on which requests for the route's server can be sent. Raises `OSError`."""
+        first = route.proxy.origin if route.proxy else route.server
         async with asyncio.timeout(self._seconds):
-            if route.proxy is None:
-                return await self._open(route.server, route.tls, new)
-            if route.is_forwarded:
-                return await self._open(route.proxy.origin, route.tls, new)
-            return await self._tunnel(route, route.proxy, new)
+            with _connecting_to(first):
+                connection = Connection(await self.open_socket(first))
+            try:
+                await self._secure(connection, first, route.tls)
+                if route.proxy and not route.is_forwarded:
+                    await _open_tunnel(connection, route.proxy, route.server)
+                    await self._secure(connection, route.server, route.tls)
+            except BaseException:
+                connection.close()
+                raise
+        return connection
+
+    async def open_socket(self, origin: Origin) -> socket.socket:
+        """Connect to the first of a server's addresses that accepts. Raises `OSError`."""
+        places: list[tuple[int, str]]
+        try:
+            places = [(socket.AF_INET6 if ip_address(origin.host).version == 6 else socket.AF_INET, origin.host)]
+        except ValueError:
+            found = await self._guard.resolve(origin.host, origin.port, socket.AF_UNSPEC)
+            places = [(each["family"], each["host"]) for each in found]
+        return await start_connection(
+            [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, origin.port)) for family, host in places],
+            happy_eyeballs_delay=NEXT_ADDRESS_S,
+            socket_factory=self._guard.open_socket,
+        )
+
+    async def context(self, tls: ssl.SSLContext | bool) -> ssl.SSLContext:
+        """The context for a `Route.tls`. A thread reads the system's certificates when they are first needed."""
+        if not isinstance(tls, bool):
+            return tls
+        reading = self._contexts.get(tls)
+        if reading is None or (reading.done() and not _is_usable(reading)):
+            reading = asyncio.create_task(in_thread_or_here(tls_context, system_cas=True, skip_verify=not tls))
+            self._contexts[tls] = reading
+        return await asyncio.shield(reading)  # with little CPU it can take longer than one attempt to connect
 
     async def aclose(self) -> None:
         """Wait for the threads that read certificates."""
         await asyncio.gather(*self._contexts.values(), return_exceptions=True)
 
-    async def _open(self, origin: Origin, tls: ssl.SSLContext | bool, new: Callable[[], Connection]) -> Connection:
-        context = self._context(tls) if origin.scheme == "https" else None
-        try:
-            plain = await start_connection(
-                await self._addresses(origin),
-                happy_eyeballs_delay=NEXT_ADDRESS_S,
-                socket_factory=self._guard.open_socket,
-            )
-            try:
-                tls_ready = await context if context else None
-                _, connection = await asyncio.get_running_loop().create_connection(new, sock=plain)
-            except BaseException:
-                plain.close()
-                raise
-            if tls_ready is not None:
-                await connection.start_tls(tls_ready, origin.host)
-        except OSError as error:
-            raise ConnectError(origin, error) from error
-        return connection
+    async def _secure(self, connection: Connection, origin: Origin, tls: ssl.SSLContext | bool) -> None:
+        if origin.scheme == "https":
+            with _connecting_to(origin):
+                await connection.start_tls(await self.context(tls), origin.host)
 
-    async def _tunnel(self, route: Route, proxy: Url, new: Callable[[], Connection]) -> Connection:
-        server, context = route.server, self._context(route.tls)
-        to_proxy = await self._open(proxy.origin, route.tls, lambda: Connection(lambda _: None, lambda _: None))
-        headers = [("Host", server.address), *([("Proxy-Authorization", proxy.login)] if proxy.login else [])]
-        answer = to_proxy.send(write_request("CONNECT", server.address, headers), self._seconds, has_body=False)
-        transport, connection = to_proxy.take_transport(), None
-        try:
-            await answer.begin()
-            if not 200 <= answer.status < 300:
-                raise ProxyRefusedError(proxy, answer.status)
-            connection = new()
-            connection.transport, connection.tcp = transport, to_proxy.tcp
-            await connection.start_tls(await context, server.host)
-        except BaseException as error:
-            transport.abort()
-            if connection is not None and isinstance(error, OSError):
-                raise ConnectError(server, error) from error
-            raise
-        return connection
 
-    async def _addresses(self, origin: Origin) -> list[AddrInfoType]:
-        places: list[tuple[int, str]]
-        try:
-            places = [(socket.AF_INET6 if ip_address(origin.host).version == 6 else socket.AF_INET, origin.host)]
-        except ValueError:
-            found = await self._guard.resolver.resolve(origin.host, origin.port, socket.AF_UNSPEC)
-            places = [(each["family"], each["host"]) for each in found]
-        return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, origin.port)) for family, host in places]
+async def _open_tunnel(connection: Connection, proxy: Url, server: Origin) -> None:
+    headers = [("Host", server.address), *([("Proxy-Authorization", proxy.login)] if proxy.login else [])]
+    head, _ = await request_head(connection, write_request("CONNECT", server.address, headers), HEAD_BYTES_MAX)
+    if not 200 <= head.status < 300:
+        raise ProxyRefusedError(proxy, head.status)
 
-    def _context(self, tls: ssl.SSLContext | bool) -> asyncio.Future[ssl.SSLContext]:
-        """A thread reads the system's certificates when they are first needed, while the connection is being made."""
-        if not isinstance(tls, bool):
-            given: asyncio.Future[ssl.SSLContext] = asyncio.get_running_loop().create_future()
-            given.set_result(tls)
-            return given
-        reading = self._contexts.get(tls)
-        if reading is None or (reading.done() and not _is_usable(reading)):
-            reading = asyncio.create_task(in_thread_or_here(tls_context, system_cas=True, skip_verify=not tls))
-            self._contexts[tls] = reading
-        return asyncio.shield(reading)
+
+@contextmanager
+def _connecting_to(origin: Origin) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConnectError(origin, error) from error
 
 
 def _is_usable(reading: asyncio.Task[ssl.SSLContext]) -> bool:

@@ -14,13 +14,12 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.streamed_body import read_whole
 from mirror.errors import OverQuotaError, RefusedError, UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from mirror.upstream.connection import Response
+    from mirror.http1.response import Response
 
 RETRY_S: Final = 1.5
 """How long a registry that is out of order is left alone, unless it says how long. Clients wait for it for some
@@ -75,7 +74,7 @@ async def read_failure(registry: str, response: Response, read_s_max: float) -> 
             return (OutageError if is_outage else UnavailableError)(f"{registry} answered {status}", RETRY_S)
         with suppress(OSError, ValueError):
             async with asyncio.timeout(read_s_max):
-                body = await read_whole(response, REFUSAL_BYTES_MAX)
+                body = await response.read_whole(REFUSAL_BYTES_MAX)
     finally:
         response.close()
     headers = tuple((name, value) for name in RELAYED_HEADERS for value in response.headers.getall(name, ()))

@@ -17,13 +17,14 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 from urllib.parse import urlencode
 
 from mirror.content.http_response import (
     OPENED,
+    REGISTRY_SILENCE_S,
     decode,
     is_page,
     read_descriptor,
@@ -34,7 +35,6 @@ from mirror.content.http_response import (
 )
 from mirror.content.listings import LISTING_BYTES_MAX, Listing
 from mirror.content.source import MemoryBody, ObservedBody
-from mirror.content.streamed_body import open_streamed, read_whole
 from mirror.content.verification import open_verified, read_manifest_type
 from mirror.errors import CorruptError, RefusedError, SourceError, UnavailableError, UnusableError
 from mirror.oci import MANIFEST_BYTES_MAX, ByteRange, Descriptor, Digest, Kind, check_json_size
@@ -48,12 +48,12 @@ from mirror.upstream.proxies import Proxies
 from mirror.upstream.refusals import OutageError, inconclusive_unless_outage, read_failure
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from mirror.content.listings import ListingRequest
     from mirror.content.source import Body, Content, Request
+    from mirror.http1.response import Response
     from mirror.upstream.challenge import Challenge
-    from mirror.upstream.connection import Response
     from mirror.upstream.endpoints import Registries
 
 T = TypeVar("T")
@@ -121,11 +121,11 @@ class Upstream:
     async def __aexit__(self, *exc_info: object) -> None:
         assert self._client is not None
         await self._client.aclose()
-        await self._guard.resolver.close()
+        await self._guard.close()
 
     async def resolve(self, request: Request) -> Descriptor:
         """Ask by HEAD, or by GET where that is refused or says too little."""
-        with request.trace.failures_of("upstream"), _challenge_relayed():
+        with request.trace.failures_of("upstream"):
             return await self._first(request, self._describe)
 
     async def authorize(self, request: Request) -> Descriptor:
@@ -142,7 +142,7 @@ class Upstream:
 
     async def open(self, request: Request) -> Content:
         """Open by digest; small objects come back verified."""
-        with request.trace.failures_of("upstream"), _challenge_relayed():
+        with request.trace.failures_of("upstream"):
             content = await self._first(request, self._open)
         registry = request.repository.registry
         if isinstance(content.body, MemoryBody):  # all came, and those behind treat it as what is in memory
@@ -193,11 +193,8 @@ class Upstream:
     async def list(self, request: ListingRequest) -> Listing:
         """Ask for one page of a list of tags or referrers. Raises `UnusableError` when a page came, but not whole."""
         registry = request.repository.registry
-        headers = {"User-Agent": request.user_agent} if request.user_agent else {}
-        if request.authorization is not None:
-            headers["Authorization"] = request.authorization
         with inconclusive_unless_outage():
-            response = await self._send("GET", registry, self._itself(registry), request.path, headers)
+            response = await self._send("GET", registry, self._itself(registry), request.path, _client_headers(request))
             if response.status != 200:
                 raise await read_failure(registry, response, READ_TIMEOUT_S)
             if is_page(response):
@@ -220,8 +217,11 @@ class Upstream:
         *mirrors, itself = self._registries.endpoints(request.repository.registry)
         for mirror in [] if request.past_mirrors else mirrors:
             if mirror.resolves or isinstance(request.reference, Digest):
-                with suppress(SourceError, TimeoutError):
+                try:
                     return await self._ask_mirror(mirror, replace(request, hashes=False), ask)
+                except (SourceError, TimeoutError) as error:
+                    if request.authorization is None and _offers_login(mirror, request, error):
+                        raise  # the runtime logs in there before any other endpoint is asked
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise _not_allowed(request.repository.registry)
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
@@ -234,26 +234,21 @@ class Upstream:
     async def _ask_mirror(
         self, mirror: Endpoint, request: Request, ask: Callable[[Endpoint, Request], Awaitable[T]]
     ) -> T:
-        """What a mirror gives to anybody, or else to a client that has logged in there.
-
-        Where the runtime would log in without the agent, it is given the mirror's challenge (`_LoginWantedError`).
-        """
+        """Ask a mirror anonymously, and with the client's credentials if it requires them and may see them."""
         if self._logins.place(request.authorization) != mirror.url:
             try:
                 return await ask(mirror, replace(request, authorization=None))
             except RefusedError as refusal:
-                if not (mirror.lets_log_in and refusal.has_challenge) or request.all_or_nothing:
-                    raise
-                if request.authorization is None:
-                    raise _LoginWantedError(refusal) from refusal
-                if not self._logins.claim(mirror.url, request.authorization):
+                can_log_in = request.authorization is not None and _offers_login(mirror, request, refusal)
+                if not (can_log_in and self._logins.claim(mirror.url, request.authorization)):
                     raise
         return await ask(mirror, request)
 
     async def _open(self, endpoint: Endpoint, request: Request) -> Content:
         async def open_part(part: Request) -> Content:
             async with asyncio.timeout(self._answer_s_max(endpoint, request)):
-                return await open_streamed(part, await self._ask("GET", endpoint, part), "upstream")
+                response = await self._ask("GET", endpoint, part)
+                return await response.open(part, "upstream", REGISTRY_SILENCE_S)
 
         return await open_verified(open_part, request)
 
@@ -319,11 +314,11 @@ class Upstream:
     async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
         """An answer of `OPENED`; raises `RefusedError` or `UnavailableError` otherwise."""
         registry = request.repository.registry
+        itself = endpoint == self._itself(registry)
         path = f"/v2/{request.repository.name}/{request.kind.value}/{request.reference}"
-        if endpoint.is_proxy or endpoint != self._itself(registry):
+        if endpoint.is_proxy or not itself:
             path += f"?{urlencode({'ns': registry})}"
         response = await self._send(method, registry, endpoint, path, _headers(method, request))
-        itself = endpoint == self._itself(registry)
         if response.status in OPENED:
             if itself:
                 self.condition.gives(registry)
@@ -370,20 +365,9 @@ def _not_allowed(registry: str) -> UnavailableError:
     return UnavailableError(f"{registry} is not contacted: `capabilities` in its hosts.toml do not allow this request")
 
 
-class _LoginWantedError(Exception):
-    """The client is to log in at a mirror: no other place is asked before."""
-
-    def __init__(self, refusal: RefusedError) -> None:
-        super().__init__(refusal)
-        self.refusal = refusal
-
-
-@contextmanager
-def _challenge_relayed() -> Iterator[None]:
-    try:
-        yield
-    except _LoginWantedError as wanted:
-        raise wanted.refusal from None
+def _offers_login(mirror: Endpoint, request: Request, error: Exception) -> bool:
+    """Whether the runtime would log in at a mirror that refused it, if there were no agent."""
+    return isinstance(error, RefusedError) and error.has_challenge and mirror.lets_log_in and not request.all_or_nothing
 
 
 class _CountedBody(ObservedBody):
@@ -410,19 +394,23 @@ async def _read(response: Response, bytes_max: int, server: str, *, decodes: boo
     """The whole body of a small answer. Raises `UnavailableError`; closes the response."""
     try:
         async with asyncio.timeout(BODY_S_MAX):
-            return decode(await read_whole(response, bytes_max), read_encoding(response) if decodes else "", bytes_max)
+            return decode(await response.read_whole(bytes_max), read_encoding(response) if decodes else "", bytes_max)
     except (OSError, ValueError) as error:
         raise UnavailableError(f"reading from {server} failed: {reason(error)}") from error
     finally:
         response.close()
 
 
-def _headers(method: str, request: Request) -> dict[str, str]:
-    headers = {"Accept": request.accept or "*/*"}
-    if request.user_agent:
-        headers["User-Agent"] = request.user_agent  # some registries let in only clients that they know
+def _client_headers(request: Request | ListingRequest) -> dict[str, str]:
+    """The headers that identify the client. Some registries admit only a User-Agent that they know."""
+    headers = {"User-Agent": request.user_agent} if request.user_agent else {}
     if request.authorization is not None:
         headers["Authorization"] = request.authorization
+    return headers
+
+
+def _headers(method: str, request: Request) -> dict[str, str]:
+    headers = {"Accept": request.accept or "*/*", **_client_headers(request)}
     if request.range is not None and method == "GET":
         headers["Range"] = str(request.range.closed(request.size))
     return headers

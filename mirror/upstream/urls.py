@@ -7,12 +7,8 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
-
-ORIGINS_MAX: Final = 256
-"""Origins that are remembered as they were read."""
 
 _PORTS: Final = {"http": 80, "https": 443}
 _URL: Final = re.compile(r"(https?://[^/?#]+)([^#]*)", re.IGNORECASE)
@@ -67,7 +63,6 @@ class Url(NamedTuple):
         return Url.parse(location if _URL.match(location) else urljoin(f"{self.origin}{self.target}", location))
 
 
-@lru_cache(ORIGINS_MAX)
 def _read_origin(text: str) -> tuple[Origin, str]:
     parts = urlsplit(text)
     host = parts.hostname or ""

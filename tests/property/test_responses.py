@@ -1,47 +1,47 @@
 """However an answer is framed, and cut into packets, its reader gets its body; what is no answer is an `OSError`."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.content.streamed_body import read_whole
-from mirror.upstream.connection import HEAD_BYTES_MAX, Connection
+from mirror.http1.response import exchange
+from mirror.upstream.connecting import HEAD_BYTES_MAX
 
 
 class Wire:
-    """Stands for a transport: no socket cuts its bytes where it is told."""
+    """Stands in for a connection and its pool: no socket cuts its bytes where it is told."""
 
-    closed = False
+    def __init__(self, packets):
+        self.packets, self.is_kept = packets, False
+        self.socket = Mock(getsockopt=Mock(side_effect=OSError))
 
-    def write(self, _data):
+    async def send(self, _data):
         pass
 
-    def abort(self):
-        self.closed = True
+    async def receive(self, _size=0):
+        return next(self.packets, b"")
 
-    def is_closing(self):
-        return self.closed
+    def keep(self, _connection):
+        self.is_kept = True
+
+    def close(self):
+        pass
 
 
 def receive(data, cuts=()):
     """The status and body, and whether the connection was kept; the server closes it behind these bytes."""
 
     async def main():
-        kept = []
-        connection, wire = Connection(kept.append, lambda _: None), Wire()
-        connection.connection_made(wire)
-        response = connection.send(b"", 1)
         places = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
-        for start, stop in pairwise(places):
-            if not wire.closed:
-                connection.data_received(data[start:stop])
-        connection.connection_lost(None)
-        await response.begin()
-        return response.status, await read_whole(response, 10**6), bool(kept)
+        wire = Wire(data[start:stop] for start, stop in pairwise(places))
+        with closing(await exchange(wire, wire, b"GET", HEAD_BYTES_MAX)) as response:
+            body = await response.read_whole(10**6)
+        return response.status, body, wire.is_kept
 
     return asyncio.run(main())
 

@@ -10,11 +10,11 @@ import aiohttp
 import pytest
 import trustme
 
-from mirror.content import streamed_body
 from mirror.content.aiohttp_response import open_response
 from mirror.content.source import Request, read_chunks
 from mirror.content.trace import RequestTrace
 from mirror.oci import Digest, Kind, Repository
+from mirror.retired import streamed_body
 
 DATA = random.Random(4).randbytes(2_000_000)
 PART = 10_000

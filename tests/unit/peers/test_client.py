@@ -11,6 +11,7 @@ import pytest
 
 from mirror.content.source import read_all
 from mirror.errors import UnavailableError
+from mirror.http1.connection import Connection
 from mirror.peers import client as peer_client
 from mirror.peers import connection
 from mirror.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
@@ -152,7 +153,7 @@ async def test_a_request_that_meets_a_closing_connection_goes_out_again(monkeypa
         await read(await get(http, server))
         server.writers[0].transport.abort()
         await asyncio.sleep(0.05)
-        monkeypatch.setattr(connection.PlainConnection, "is_quiet", lambda _: True)  # it closes right after the look
+        monkeypatch.setattr(Connection, "is_quiet", lambda _: True)  # it closes right after the look
         assert await read(await get(http, server)) == BODY
         assert server.connections == 2
 
@@ -162,7 +163,7 @@ async def test_a_connection_is_not_kept_for_longer_than_the_peer_would(monkeypat
     async with peer(GOOD) as server, client() as http:
         await read(await get(http, server))
         await asyncio.sleep(0.2)
-        assert not http._idle
+        assert not http._pool
         await read(await get(http, server))
         assert server.connections == 2
 
@@ -172,7 +173,7 @@ async def test_only_so_many_connections_wait(monkeypatch: pytest.MonkeyPatch) ->
     async with peer(GOOD) as server, client() as http:
         for answer in [await get(http, server) for _ in range(5)]:
             await read(answer)
-        assert len(http._idle) == 3
+        assert len(http._pool) == 3
 
 
 async def test_an_answer_that_ends_after_the_client_closed_keeps_nothing() -> None:
@@ -180,7 +181,7 @@ async def test_an_answer_that_ends_after_the_client_closed_keeps_nothing() -> No
         async with client() as http:
             answer = await get(http, server)
         assert await read(answer) == BODY
-        assert not http._idle
+        assert not http._pool
 
 
 BAD = {
@@ -204,7 +205,7 @@ async def test_a_bad_answer_is_of_no_use(answer: bytes, monkeypatch: pytest.Monk
     async with peer(answer) as server, client() as http:
         with pytest.raises(UnavailableError):
             await get(http, server)
-        assert not http._idle
+        assert not http._pool
 
 
 async def test_a_peer_that_is_silent_in_the_middle_of_a_body_has_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:

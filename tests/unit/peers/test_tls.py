@@ -101,7 +101,7 @@ async def test_members_exchange_bytes_whole_and_in_part_on_one_connection(
     async with pair(tmp_path, one, other) as (client, url):
         assert await fetch(client, url) == DATA
         assert await fetch(client, url, {"Range": "bytes=1000000-1999999"}) == DATA[1_000_000:2_000_000]
-        assert len(client._idle) == 1
+        assert len(client._pool) == 1
 
 
 async def test_strangers_get_nothing(tmp_path: Path, authority: trustme.CA) -> None:
@@ -179,7 +179,7 @@ async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(
         client = PeerClient(PeerTls(files))
         with pytest.raises(UnavailableError, match="silent"):
             await fetch(client, url.replace("http", "https"))
-        assert not client._idle
+        assert not client._pool
         await client.aclose()
 
 

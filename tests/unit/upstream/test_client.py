@@ -12,9 +12,8 @@ import trustme
 import uvloop
 
 from mirror.content.http_response import reason
-from mirror.content.streamed_body import read_whole
+from mirror.http1.response import GATHER_BYTES
 from mirror.upstream import client as client_module
-from mirror.upstream import connection
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.client import Client
 from mirror.upstream.proxies import Proxies
@@ -77,7 +76,7 @@ async def keeping(answer=lambda _: OK, tls=None):
 async def get(client, url, method="GET", headers=(), **options):
     response = await client.request(method, url, headers, **options)
     try:
-        return await read_whole(response, 100_000_000)
+        return await response.read_whole(100_000_000)
     finally:
         response.close()
 
@@ -164,8 +163,8 @@ def test_a_body_is_not_taken_faster_than_it_is_read(run):
             response = await client.request("GET", url, ())
             await asyncio.sleep(0.3)
             assert not sent.is_set()
-            assert response.buffered < 2 * connection.BUFFERED_BYTES_MAX
-            assert len(await read_whole(response, size)) == size
+            assert len(buffered := response.at_hand()) < GATHER_BYTES
+            assert len(buffered + await response.read_whole(size)) == size
 
     run(main())
 
@@ -233,8 +232,8 @@ async def tunnelling(port, tls=None):
         yield f"{'https' if tls else 'http'}://us%40er:p%3Ass@{HOST}:{own}", heard
 
 
-# Agents run on uvloop. The standard loop of Python 3.11 fails with a TypeError when a handshake within TLS does.
-@pytest.mark.parametrize(("run", "proxy_has_tls"), [(asyncio.run, False), (uvloop.run, False), (uvloop.run, True)])
+@on_both_loops
+@pytest.mark.parametrize("proxy_has_tls", [False, True])
 def test_tls_goes_through_a_tunnel_that_is_kept_and_sees_no_credentials(run, proxy_has_tls):
     server_side, client_side = contexts("registry.test", HOST)
     body = bytes(range(256)) * 20_000

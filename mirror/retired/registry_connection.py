@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection to a registry, and the response that is being read from it.
+"""The connection and response of the former registry client, on asyncio's transports. `mirror.http1` replaced them.
 
 A connection is used again only after the exact end of a response. Every mistake of a server is an `OSError`.
 """
@@ -6,22 +6,22 @@ A connection is used again only after the exact end of a response. Every mistake
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from copy import copy
 from typing import TYPE_CHECKING, Final, cast
 
-from mirror import released
 from mirror.content.socket_to_file import wake_for
-from mirror.http1.messages import ResponseParser
+from mirror.http1.messages import ResponseParser, write_request
+from mirror.upstream.connecting import HEAD_BYTES_MAX, ConnectError, Dialer, ProxyRefusedError
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-else:
-    __getattr__ = released.names_of(__name__)
+    from mirror.upstream.address_guard import AddressGuard
+    from mirror.upstream.connecting import Route
+    from mirror.upstream.urls import Origin, Url
 
-HEAD_BYTES_MAX: Final = 512 * 1024
-"""All that is not body, in a row: some links to storage, and policies for browsers, are longer than is usual."""
 BUFFERED_BYTES_MAX: Final = 512 * 1024
 """While so much of a body waits for its reader, nothing more is taken from the connection."""
 
@@ -129,10 +129,12 @@ class Connection(asyncio.Protocol):
 
 
 class Response(ResponseParser):
-    """A response as it arrives (a `mirror.content.streamed_body.Incoming`)."""
+    """A response as it arrives (a `mirror.retired.streamed_body.Incoming`)."""
 
     def __init__(self, connection: Connection, silence_s: float, *, has_body: bool) -> None:
         super().__init__(HEAD_BYTES_MAX, has_body=has_body)
+        self.chunks: deque[bytes] = deque()
+        self.buffered = 0
         self.other_origin = ""
         """The server that sent it, if a redirect led away from the one that was asked."""
         self._connection: Connection | None = connection
@@ -186,7 +188,10 @@ class Response(ResponseParser):
         self._has_begun = True
         failure = None
         try:
-            self.parse(data)
+            if chunk := self.parse(data):
+                self.chunks.append(chunk)
+                self.buffered += len(chunk)
+            self.check()
         except OSError as error:
             failure = copy(error)
         if failure is not None or self.is_complete:
@@ -201,7 +206,8 @@ class Response(ResponseParser):
         """The connection has ended, by this error if there was one."""
         if self._connection is None:
             return
-        self.is_complete = self.ends_with_connection and error is None
+        if error is None:
+            self.parse(b"")
         if not self._has_begun and (error is None or isinstance(error, ConnectionError)):
             error = NoAnswerError("the connection was closed without an answer")
         self._end(error if isinstance(error, OSError) else ConnectionError("the connection ended within the answer"))
@@ -231,3 +237,59 @@ class Response(ResponseParser):
 def _time_out(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_exception(TimeoutError())
+
+
+class Connector:
+    """Connects where the guard allows it, within `seconds` for all steps together."""
+
+    def __init__(self, guard: AddressGuard, seconds: float) -> None:
+        self._dialer = Dialer(guard, seconds)
+        self._seconds = seconds
+
+    async def connect(self, route: Route, new: Callable[[], Connection]) -> Connection:
+        """A connection that `new` makes. Raises `OSError`."""
+        async with asyncio.timeout(self._seconds):
+            if route.proxy is None:
+                return await self._open(route.server, route.tls, new)
+            if route.is_forwarded:
+                return await self._open(route.proxy.origin, route.tls, new)
+            return await self._tunnel(route, route.proxy, new)
+
+    async def aclose(self) -> None:
+        """Wait for the threads that read certificates."""
+        await self._dialer.aclose()
+
+    async def _open(self, origin: Origin, tls: ssl.SSLContext | bool, new: Callable[[], Connection]) -> Connection:
+        context = await self._dialer.context(tls) if origin.scheme == "https" else None
+        try:
+            plain = await self._dialer.open_socket(origin)
+            try:
+                _, connection = await asyncio.get_running_loop().create_connection(new, sock=plain)
+            except BaseException:
+                plain.close()
+                raise
+            if context is not None:
+                await connection.start_tls(context, origin.host)
+        except OSError as error:
+            raise ConnectError(origin, error) from error
+        return connection
+
+    async def _tunnel(self, route: Route, proxy: Url, new: Callable[[], Connection]) -> Connection:
+        server, context = route.server, await self._dialer.context(route.tls)
+        to_proxy = await self._open(proxy.origin, route.tls, lambda: Connection(lambda _: None, lambda _: None))
+        headers = [("Host", server.address), *([("Proxy-Authorization", proxy.login)] if proxy.login else [])]
+        answer = to_proxy.send(write_request("CONNECT", server.address, headers), self._seconds, has_body=False)
+        transport, connection = to_proxy.take_transport(), None
+        try:
+            await answer.begin()
+            if not 200 <= answer.status < 300:
+                raise ProxyRefusedError(proxy, answer.status)
+            connection = new()
+            connection.transport, connection.tcp = transport, to_proxy.tcp
+            await connection.start_tls(context, server.host)
+        except BaseException as error:
+            transport.abort()
+            if connection is not None and isinstance(error, OSError):
+                raise ConnectError(server, error) from error
+            raise
+        return connection

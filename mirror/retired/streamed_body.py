@@ -1,4 +1,4 @@
-"""Reading an object from the answer of an HTTP server, that of a registry above all: in few steps."""
+"""Reads an object from the response of any HTTP client. The agent uses `mirror.http1.response` instead."""
 
 from __future__ import annotations
 

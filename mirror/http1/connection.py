@@ -1,0 +1,150 @@
+"""A non-blocking socket with any number of TLS layers: none, one, or two inside an https proxy's tunnel.
+
+Nothing is read before a caller asks for it. A slow reader therefore slows the server through TCP, and a plain body
+stays in the socket for the kernel to splice. The event loop's transports allow neither safely: they read ahead, and
+uvloop drops the bytes that it has not yet decrypted if the server closes while a TLS transport is paused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from contextlib import suppress
+from typing import Final
+
+READ_BYTES: Final = 16 * 1024
+"""The size of a read outside a body. Body bytes that arrive with the head cannot be spliced."""
+RECORD_BYTES_MAX: Final = 16 * 1024
+"""The most plaintext in one TLS record (RFC 8446 section 5.1)."""
+
+
+class Connection:
+    """Owns a connected socket. It serves one task at a time, but any task may `cut` or `close` it."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        self.socket = connected
+        self._layers: list[_TlsLayer] = []  # outermost first
+        self._has_ended = False
+        self._readable: asyncio.Event | None = None
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether `close` has not been called yet."""
+        return self.socket.fileno() >= 0
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the bytes in the socket are those of the response."""
+        return not self._layers
+
+    async def start_tls(self, context: ssl.SSLContext, host: str) -> None:
+        """Add a TLS layer. Raises `OSError`, and then the connection is closed."""
+        try:
+            # Otherwise the first request waits until the server has acknowledged the end of the handshake.
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            layer = _TlsLayer(context, host.rstrip("."))
+            while not layer.advance_handshake():
+                await self.send(layer.outgoing.read())
+                if not layer.incoming.write(await self.receive()):
+                    raise ConnectionResetError("the connection was closed before the TLS handshake ended")
+            await self.send(layer.outgoing.read())
+        except BaseException:
+            self.close()
+            raise
+        self._layers.append(layer)
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it, after any messages that TLS itself has queued. Raises `OSError`."""
+        for layer in reversed(self._layers):
+            data = layer.encrypt(data)
+        if data:
+            await self._loop.sock_sendall(self.socket, data)
+
+    async def receive(self, size: int = READ_BYTES) -> bytes:
+        """Wait for the next bytes, about `size` at most. Returns b"" at the end of the stream. Raises `OSError`."""
+        while not self._has_ended:
+            await self._wait_until_readable()  # also if bytes are there, so that a fast server cannot hog the loop
+            if data := self.poll(size):
+                return data
+            await self.send(b"")  # the server may be waiting for our part of a renegotiation
+        return b""
+
+    def poll(self, size: int = READ_BYTES) -> bytes:
+        """The bytes that have already arrived, if any. Raises `OSError`."""
+        try:
+            data = self.socket.recv(size)
+        except BlockingIOError:
+            return b""
+        self._has_ended |= not data
+        for layer in self._layers:
+            data = layer.decrypt(data)
+            self._has_ended |= layer.has_ended
+        return data
+
+    def is_quiet(self) -> bool:
+        """Whether it is still open and has received nothing, which would be mistaken for the next response."""
+        try:
+            return not (self.poll() or self._has_ended)
+        except OSError:
+            return False
+
+    def cut(self) -> None:
+        """End the stream but keep the descriptor, which a thread may be splicing from."""
+        with suppress(OSError):  # already closed
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close it at once, without TLS's closing alert. A `receive` in progress raises."""
+        self._stop_waiting()
+        self.socket.close()
+
+    async def _wait_until_readable(self) -> None:
+        if self.is_open:
+            self._readable = asyncio.Event()
+            try:
+                self._loop.add_reader(self.socket.fileno(), self._readable.set)
+                await self._readable.wait()
+            finally:
+                self._stop_waiting()
+        if not self.is_open:
+            raise ConnectionAbortedError("the agent closed the connection")
+
+    def _stop_waiting(self) -> None:
+        """This must precede closing: afterwards the descriptor's number may belong to another socket."""
+        if self._readable is not None:
+            self._loop.remove_reader(self.socket.fileno())
+            self._readable.set()
+            self._readable = None
+
+
+class _TlsLayer:
+    """The client side of one TLS session, without I/O."""
+
+    def __init__(self, context: ssl.SSLContext, host: str) -> None:
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.has_ended = False
+        self._session = context.wrap_bio(self.incoming, self.outgoing, server_hostname=host)
+
+    def advance_handshake(self) -> bool:
+        try:
+            self._session.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        return True
+
+    def encrypt(self, data: bytes) -> bytes:
+        if data:
+            self._session.write(data)
+        return self.outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        """The plaintext of all complete records, so that no byte is left here while its reader waits for the socket."""
+        self.incoming.write(data)
+        records = []
+        with suppress(ssl.SSLWantReadError):
+            while record := self._session.read(RECORD_BYTES_MAX):
+                records.append(record)
+            self.has_ended = True
+        return b"".join(records)

@@ -1,0 +1,189 @@
+"""The connections of the former peer client. `mirror.http1.connection` has replaced them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+from mirror.content.http_response import reason
+from mirror.content.pieces import SocketPiece
+from mirror.content.throughput import received_on
+from mirror.errors import UnavailableError
+from mirror.http1.connection import READ_BYTES
+from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S, HANDSHAKE_S, UnreachableError, open_socket
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncGenerator
+
+    from mirror.content.pieces import Piece
+    from mirror.peers.connection import Place
+
+CHUNK_BYTES: Final = 256 * 1024
+
+
+class Connection(Protocol):
+    """What both kinds have in common."""
+
+    place: Place
+    used: bool
+    """Whether it has had an answer before."""
+    failure: str
+    """Why the body ended early."""
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it. Raises `OSError`."""
+        ...
+
+    async def receive(self) -> bytes:
+        """Some bytes, at least one. Raises `OSError`; `ConnectionResetError` at the end."""
+        ...
+
+    def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """The next `length` bytes in pieces; fewer when it breaks off, and then `failure` says why."""
+        ...
+
+    def received(self) -> int | None:
+        """How many bytes came on it since it was opened, also of what is not taken yet; None where that is unknown."""
+        ...
+
+    def is_quiet(self) -> bool:
+        """Whether it is still open, and nothing came that nobody asked for."""
+        ...
+
+    def cut(self) -> None:
+        """Let the body end here, for whoever takes it."""
+        ...
+
+    def close(self) -> None:
+        """Close it at once."""
+        ...
+
+
+async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CONNECT_S) -> Connection:
+    """Connect. Raises `UnavailableError`."""
+    if place[0] == "https" and tls is None:
+        raise UnavailableError("it speaks TLS, for which this agent has no certificate")
+    plain = await open_socket(place, within_s)
+    if place[0] == "http":
+        return PlainConnection(place, plain)
+    assert tls is not None
+    reader, writer = await asyncio.open_connection(sock=plain)
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await writer.start_tls(tls, server_hostname="peer")
+    except BaseException as error:
+        writer.transport.abort()
+        if isinstance(error, OSError):
+            raise UnreachableError(reason(error)) from error
+        raise
+    return TlsConnection(place, reader, writer)
+
+
+class PlainConnection:
+    """A plain non-blocking socket."""
+
+    def __init__(self, place: Place, plain: socket.socket) -> None:
+        self.place = place
+        self.used = False
+        self.failure = ""
+        self._socket = plain
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it."""
+        await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def receive(self) -> bytes:
+        """Some bytes."""
+        data = await asyncio.get_running_loop().sock_recv(self._socket, READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection")
+        return data
+
+    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """All of it as one piece."""
+        piece = SocketPiece(self._socket, length, BODY_SILENCE_S)
+        yield piece
+        self.failure = piece.failure
+
+    def received(self) -> int | None:
+        """As the kernel says."""
+        return received_on(self._socket)
+
+    def is_quiet(self) -> bool:
+        """Whether there is nothing to read, not even an end."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        return False
+
+    def cut(self) -> None:
+        """Shut it down: whoever reads from it finds its end."""
+        with suppress(OSError):  # it is closed already
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close it."""
+        self._socket.close()
+
+
+class TlsConnection:
+    """A stream under TLS."""
+
+    def __init__(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.place = place
+        self.used = False
+        self.failure = ""
+        self._reader = reader
+        self._writer = writer
+        self._received = 0
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it."""
+        self._writer.write(data)
+        await self._writer.drain()
+
+    async def receive(self) -> bytes:
+        """Some bytes."""
+        data = await self._reader.read(READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection")
+        return data
+
+    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """The bytes as they come."""
+        try:
+            while length:
+                async with asyncio.timeout(BODY_SILENCE_S):
+                    chunk = await self._reader.read(min(length, CHUNK_BYTES))
+                if not chunk:
+                    self.failure = "it closed the connection"
+                    return
+                length -= len(chunk)
+                self._received += len(chunk)
+                yield chunk
+        except TimeoutError:
+            self.failure = f"it was silent for {BODY_SILENCE_S:g} s"
+        except OSError as error:
+            self.failure = reason(error)
+
+    def received(self) -> int | None:
+        """What was read of bodies."""
+        return self._received
+
+    def is_quiet(self) -> bool:
+        """Whether it has not ended. What came unasked is no answer, and is found out when one is read."""
+        return not (self._reader.at_eof() or self._writer.is_closing() or self._reader.exception())
+
+    def cut(self) -> None:
+        """Close it: whoever reads from it finds its end."""
+        self.close()
+
+    def close(self) -> None:
+        """Close it, without the farewell that TLS has."""
+        self._writer.transport.abort()
