@@ -8,6 +8,7 @@ uvloop drops the bytes that it has not yet decrypted if the server closes while 
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import ssl
 from contextlib import suppress
@@ -77,6 +78,8 @@ class Connection:
             data = self.socket.recv(size)
         except BlockingIOError:
             return b""
+        except MemoryError as error:  # only this connection fails, and its body can be resumed
+            raise OSError(errno.ENOMEM, "there is no memory for the response") from error
         self._has_ended |= not data
         for layer in self._layers:
             data = layer.decrypt(data)

@@ -76,7 +76,8 @@ class Response:
     @property
     def came(self) -> int:
         """About how many bytes of the body have reached this machine, read or not; `length` if that is unknown."""
-        if self._body_begins_at is None or (received := received_on(self._connection.socket)) is None:
+        received = None if self.parser.is_complete else received_on(self._connection.socket)
+        if received is None or self._body_begins_at is None:
             return self.length or 0
         return received - self._body_begins_at
 
@@ -143,11 +144,11 @@ class Response:
                 self.parser.advance(piece.sent)
                 if piece.sent < left:
                     raise UnavailableError(f"the body broke off: {piece.failure}")
-                return
+                break
             if not (chunk := await self._read_gathered(left)):
                 if left:
                     raise UnavailableError(f"the body ended {left} bytes early")
-                return
+                break
             skipped = min(self._skip, len(chunk))
             self._skip -= skipped
             chunk = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
@@ -157,6 +158,7 @@ class Response:
             with suppress(OSError):  # the mark that ends a chunked body lets the connection be reused
                 if data := self._connection.poll():
                     self.parser.parse(data)
+        self.close()
 
     async def _read_gathered(self, left: int | None) -> bytes:
         """The next bytes, many at a time. A body of unknown length is not gathered: its end would be seen late."""

@@ -1,10 +1,10 @@
-"""TLS between peers, as an option: what it is made of, and new certificates without a restart.
+"""Optional mutual TLS between peers, with certificates that can be renewed without a restart.
 
-All members have certificates of one authority, which is for this cluster alone: whoever has one is taken for a member,
-whatever its name (as with the cluster secret, whose MAC every request has nonetheless). Both sides show theirs.
+All members have certificates of one CA, which serves only this cluster: any certificate of it is a member's, whatever
+its name. Every request also carries the MAC of the cluster secret.
 
-The files are looked at for each new connection, and read again when they have changed. Files that cannot be read, or
-do not fit each other, leave the last good ones in use: whoever renews them writes one after the other.
+The files are checked for each new connection, and read again if they have changed. If they cannot be read or do not
+match, the last good ones stay in use, because a renewal writes them one after the other.
 """
 
 from __future__ import annotations

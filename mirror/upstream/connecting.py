@@ -1,4 +1,4 @@
-"""How a connection to a server comes about: its name, the guard, a proxy's tunnel, TLS.
+"""Connects to a registry: name look-up, the address guard, a proxy's tunnel, and TLS.
 
 Source: RFC 8305 (several addresses); RFC 9110 section 9.3.6 (CONNECT).
 """
@@ -32,13 +32,13 @@ else:
 HEAD_BYTES_MAX: Final = 512 * 1024
 """The limit for a response's head. Some links to storage, and some policies for browsers, are unusually long."""
 NEXT_ADDRESS_S: Final = 0.25
-"""After so long the next address of a name is tried as well."""
+"""The delay before a name's next address is tried in parallel."""
 LOGIN_WANTED: Final = 407
-"""The one status that only a proxy gives (RFC 9110 section 15.5.8)."""
+"""The one status that only a proxy sends (RFC 9110 section 15.5.8)."""
 
 
 class Route(NamedTuple):
-    """The way to a server. `tls` is a context, or else whether the system's certificates are to vouch for it."""
+    """The way to a server. `tls` is a context, or else whether to verify the server with the system's CAs."""
 
     server: Origin
     proxy: Url | None
@@ -51,7 +51,7 @@ class Route(NamedTuple):
 
 
 class ConnectError(OSError):
-    """There is no connection to a server or a proxy. `mirror.error_words` tells why, by these attributes."""
+    """Connecting to a server or a proxy failed. `mirror.error_words` reads these attributes."""
 
     def __init__(self, origin: Origin, cause: OSError) -> None:
         super().__init__(f"no connection to {origin.address}: {cause}")
@@ -142,7 +142,7 @@ def _connecting_to(origin: Origin) -> Iterator[None]:
 
 
 def _is_usable(reading: asyncio.Task[ssl.SSLContext]) -> bool:
-    """OpenSSL does not say when it could not read the certificates, for want of a file descriptor, say."""
+    """OpenSSL does not report a failure to read the certificates, such as a lack of file descriptors."""
     if reading.cancelled() or reading.exception() is not None:
         return False
     context = reading.result()
