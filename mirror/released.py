@@ -26,6 +26,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.choice": "mirror.peers.ranking",
     "mirror.cluster": "mirror.cluster.index",
     "mirror.content.rounds": "mirror.retired.rounds",
+    "mirror.content.streamed_body": "mirror.retired.streamed_body",
     "mirror.content_response": "mirror.registry.response",
     "mirror.control": "mirror.local_api.control",
     "mirror.doctor.containerd_config": "mirror.runtimes.containerd_config",
@@ -106,6 +107,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.upload_rate": "mirror.peers.upload_rate",
     "mirror.upload_slots": "mirror.peers.upload_slots",
     "mirror.upstream": "mirror.upstream.source",
+    "mirror.upstream.connection": "mirror.retired.registry_connection",
     "mirror.verified": "mirror.content.verification",
     "mirror.views": "mirror.local_api.views",
     "mirror.watchdog": "mirror.server.watchdog",
@@ -152,7 +154,16 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.herd.words.object_name": "mirror.cluster.keys.object_name",
     **{
         f"mirror.http_client.{name}": f"mirror.content.aiohttp_response.{name}"
-        for name in ("CLIENT_ERRORS", "ResponseBody", "SILENCE_S", "open_response", "read_body", "timeout")
+        for name in ("CLIENT_ERRORS", "read_body")
+    },
+    **{
+        f"mirror.{module}.{name}": f"mirror.retired.aiohttp_response.{name}"
+        for module in ("http_client", "content.aiohttp_response")
+        for name in ("ResponseBody", "SILENCE_S", "open_response", "timeout")
+    },
+    **{
+        f"mirror.peers.connection.{name}": f"mirror.retired.peer_connection.{name}"
+        for name in ("CHUNK_BYTES", "Connection", "PlainConnection", "READ_BYTES", "TlsConnection", "connect")
     },
     "mirror.hosts_toml.Made": "mirror.runtimes.hosts_toml.Created",
     "mirror.metered.AllRegistries": "mirror.retired.first_release.Attesting",
@@ -184,7 +195,7 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.upstream.{name}": f"mirror.upstream.refusals.{name}"
         for name in ("REFUSAL_BYTES_MAX", "RELAYED_HEADERS", "RETRY_S", "RETRY_S_MAX")
     },
-    "mirror.upstream.connection.write_request": "mirror.http1.messages.write_request",
+    "mirror.upstream.connecting.Connector": "mirror.retired.registry_connection.Connector",
     "mirror.upstream.REDIRECTS_MAX": "mirror.upstream.client.REDIRECTS_MAX",
     "mirror.trail.read_member": "mirror.peers.headers.read_member",
     **{f"mirror.transfer.{name}": f"mirror.transfers.writer.{name}" for name in ("END_S", "GATHERED_BYTES_MAX")},

@@ -21,7 +21,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.content import streamed_body
+from mirror.content.http_response import REGISTRY_SILENCE_S
 from mirror.content.pieces import GapsPiece, moved
 from mirror.content.source import MemoryBody
 from mirror.content.throughput import Rating, ThroughputWatch, below_floor
@@ -214,7 +214,7 @@ class ResumingBody:
         can then open a connection of its own, and may have a better route than the agent.
         """
         clock = asyncio.get_running_loop().time
-        until = clock() + streamed_body.SILENCE_S
+        until = clock() + REGISTRY_SILENCE_S
         while True:
             try:
                 return await self._reopen()

@@ -14,7 +14,6 @@ from mirror.content.http_response import OPENED, read_descriptor, reason
 from mirror.content.manifest import descriptors
 from mirror.content.platforms import best_first
 from mirror.content.source import Request, read_all, read_chunks
-from mirror.content.streamed_body import open_streamed
 from mirror.errors import UnavailableError
 from mirror.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind
 from mirror.prefetch.pods import OWN_CLIENT
@@ -28,9 +27,9 @@ from mirror.upstream.refusals import REDIRECTED_HEADER
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
+    from mirror.http1.response import Response
     from mirror.oci import Digest, Reference, Repository
     from mirror.prefetch.credentials import Login
-    from mirror.upstream.connection import Response
 
 SILENCE_S_MAX: Final = 30.0
 """The longest wait for an answer, and between its bytes."""
@@ -111,14 +110,14 @@ class OwnConnection:
     async def _manifest(self, digest: Digest) -> bytes:
         request = Request(self.repository, Kind.MANIFEST, digest)
         with closing(await self._get("GET", request)) as response:
-            content = await open_streamed(request, response, "agent", SILENCE_S_MAX)
+            content = await response.open(request, "agent", SILENCE_S_MAX)
             return await read_all(content.body, MANIFEST_BYTES_MAX)
 
     async def read(self, digest: Digest, start: int = 0) -> AsyncGenerator[bytes]:
         """The bytes of a blob from `start` on, in chunks."""
         request = Request(self.repository, Kind.BLOB, digest, ByteRange.starting_at(start) if start else None)
         with closing(await self._get("GET", request)) as response:
-            content = await open_streamed(request, response, "agent", SILENCE_S_MAX)
+            content = await response.open(request, "agent", SILENCE_S_MAX)
             async with aclosing(read_chunks(content.body)) as chunks:
                 async for chunk in chunks:
                     yield chunk

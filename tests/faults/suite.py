@@ -28,7 +28,7 @@ from tests.faults.scene import Scene, open_files, scene
 TRIES = 2
 PULL_S = 25.0
 SETTLE_S = 10.0
-ROOMS = ("content", "peers", "registry", "server", "stores", "transfers")
+ROOMS = ("content", "http1", "peers", "registry", "server", "stores", "transfers")
 """The packages of `mirror` through which bytes pass."""
 
 
@@ -75,6 +75,7 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
             outcome.detours = here.detours
     gc.collect()
     outcome.left = await gone(before)
+    await asyncio.sleep(0)  # the registry's task ends one turn after its socket
     outcome.left += [task.get_name() for task in asyncio.all_tasks() - {asyncio.current_task()}]
     outcome.seconds = time.monotonic() - began
     return outcome

@@ -7,12 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.content import streamed_body
+from mirror.content.http_response import REGISTRY_SILENCE_S
 from mirror.content.resuming import CHECK_S, RESUMES_MAX, SILENCE_S, resuming
 from mirror.content.source import read_all, read_chunks
 from mirror.content.throughput import Rating
 from mirror.errors import NoBodyError, NoSourceLeftError, RefusedError, UnavailableError
 from mirror.oci import ByteRange
+from mirror.retired import streamed_body
 from tests.fakes import BLOB, DATA, FakeConnection, FakePeer, FakeRegistry
 from tests.simulated_time import run
 
@@ -71,7 +72,7 @@ def test_the_wait_ends_after_the_runtime_has_given_up() -> None:
     async def scene() -> None:
         with pytest.raises(NoSourceLeftError):
             await pull(FakeRegistry(open_until=STALLS_AT), unreachable())
-        assert 300 < asyncio.get_running_loop().time() < streamed_body.SILENCE_S + 2 * SILENCE_S
+        assert 300 < asyncio.get_running_loop().time() < REGISTRY_SILENCE_S + 2 * SILENCE_S
 
     run(scene())
 

@@ -17,6 +17,7 @@ import pytest
 from mirror.cluster.members import Holder, Target
 from mirror.content.source import Content, Request
 from mirror.errors import NotFoundError, UnavailableError
+from mirror.http1.connection import READ_BYTES
 from mirror.observability.metrics import Metrics
 from mirror.oci import Descriptor, Digest, Repository
 from mirror.peers import client, connection
@@ -134,7 +135,7 @@ async def test_a_blob_comes_through_unchanged_over_connections_that_are_used_aga
             data, holder = await pull(mirror)
             assert hashlib.sha256(data).hexdigest() == DIGEST.hex
             assert holder == "peer-0"
-        assert len(mirror.peers._client._idle) == 1
+        assert len(mirror.peers._client._pool) == 1
     assert mirror.metrics.bytes.labels("client", "peer", "registry.test")._value.get() == 3 * SIZE
 
 
@@ -149,7 +150,7 @@ async def test_a_relayed_blob_is_not_read_by_the_relay(tmp_path: Path, monkeypat
     monkeypatch.setattr(zero_copy, "SocketMover", Counting)
     async with real_peer(tmp_path) as url, mirror_of(url) as mirror:
         await pull(mirror)
-    assert sum(spliced) >= SIZE - connection.READ_BYTES - client.HEAD_BYTES_MAX
+    assert sum(spliced) >= SIZE - READ_BYTES - client.HEAD_BYTES_MAX
 
 
 @pytest.mark.parametrize("cut", [SIZE // 10, SIZE // 2, SIZE - 1])
@@ -216,7 +217,7 @@ async def test_a_client_that_leaves_ends_the_peers_transfer() -> None:
         await session.close()
         async with asyncio.timeout(5):
             await ended.wait()
-        assert not mirror.peers._client._idle
+        assert not mirror.peers._client._pool
 
 
 async def test_a_client_that_reads_slowly_slows_the_peer_down() -> None:
