@@ -37,14 +37,7 @@ from mirror.errors import (
 )
 from mirror.oci import Kind
 from mirror.peers.headers import READER_HEADER, read_member
-from mirror.registry.request import (
-    has_already,
-    read_headers,
-    read_listing,
-    read_path,
-    read_registry,
-    read_request,
-)
+from mirror.registry.request import has_already, read_headers, read_listing, read_path, read_registry, read_request
 from mirror.registry.response import NO_SCRIPTS, ContentResponse, describe
 from mirror.server.crowd import Crowd
 
@@ -54,9 +47,9 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from mirror.content.listings import Lists
-    from mirror.content.source import Content, Source
+    from mirror.content.source import Source
     from mirror.content.trace import Observer
-    from mirror.oci import ByteRange, Descriptor
+    from mirror.oci import Descriptor
     from mirror.registry.request import AskedObject
 
 log = logging.getLogger("mirror.registry")
@@ -67,7 +60,6 @@ ANSWER_S_MAX: Final = 25.0
 JSON: Final = "application/json"
 _READER: Final = READER_HEADER.lower()
 _CONTROLS: Final = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
-_READING: Final = frozenset({"GET", "HEAD"})
 
 
 def create_registry(
@@ -89,18 +81,12 @@ def create_registry(
     Every request passes through `middleware`. `admits` is ignored.
     """
     registry = Registry(source, observer, itself, greet)
-    discovery = []
+    routes = [Route("/v2/", registry.version)]
     if lists is not None:
         listing = partial(registry.listing, lists)
-        discovery = [
-            Route("/v2/{name:path}/tags/list", listing, methods=["GET"]),
-            Route("/v2/{name:path}/referrers/{subject}", listing, methods=["GET"]),
-        ]
-    app = Starlette(
-        routes=[*discovery, Route("/v2/", registry.version, methods=["GET"])],
-        exception_handlers={HTTPException: registry.http_error},
-        middleware=[*middleware, Middleware(_Objects, registry)],
-    )
+        routes += [Route("/v2/{name:path}/tags/list", listing), Route("/v2/{name:path}/referrers/{subject}", listing)]
+    middleware = [*middleware, Middleware(_Objects, registry)]
+    app = Starlette(routes=routes, exception_handlers={HTTPException: registry.http_error}, middleware=middleware)
     app.router.redirect_slashes = False  # the specification knows no such redirects, and they repeat the Host header
     return app
 
@@ -184,11 +170,18 @@ class Registry:
         if answer.method == "HEAD" or "if-none-match" in headers:
             descriptor = await self._source.resolve(request)
             if has_already(headers, descriptor.digest):
-                return self._not_modified(answer, descriptor)
+                return self._description(answer, 304, descriptor, None)  # RFC 9110 section 15.4.5
             if answer.method == "HEAD":
-                return self._description(answer, descriptor)
+                return self._description(answer, 200, descriptor, descriptor.size)
             request = request.by_digest(descriptor.digest)
-        return await self._content(answer, await self._source.open(request), request.range)
+        content = await self._source.open(request)
+        positions, size = content.positions, content.descriptor.size
+        if positions is None or positions or not size:
+            return ContentResponse(answer, content, request.range, self._observer)
+        await content.body.aclose()
+        return self._error(
+            answer, Code.RANGE_INVALID, f"the object has {size} bytes", {"Content-Range": f"bytes */{size}"}
+        )
 
     async def _listing(
         self, lists: Lists, http: HttpRequest, headers: dict[str, str], answer: ResponseRecord
@@ -198,26 +191,11 @@ class Registry:
         named = [(name, value) for name, value in http.query_params.multi_items() if name == "ns"]
         return _relayed(200, listing.headers(http.url.path, named).items(), listing.body)
 
-    def _description(self, answer: ResponseRecord, descriptor: Descriptor) -> Response:
-        self._answered(answer, 200)
-        return _without_content(200, descriptor, descriptor.size)
-
-    def _not_modified(self, answer: ResponseRecord, descriptor: Descriptor) -> Response:
-        """The client has it already (RFC 9110 section 15.4.5)."""
-        self._answered(answer, 304)
-        return _without_content(304, descriptor, None)
-
-    async def _content(self, answer: ResponseRecord, content: Content, asked: ByteRange | None) -> Response:
-        positions, size = content.positions, content.descriptor.size
-        if positions is None or positions or not size:
-            return ContentResponse(answer, content, asked, self._observer)
-        await content.body.aclose()
-        return self._error(
-            answer,
-            Code.RANGE_INVALID,
-            f"the object has {size} bytes",
-            {"Content-Range": f"bytes */{size}"},
-        )
+    def _description(self, answer: ResponseRecord, status: int, descriptor: Descriptor, length: int | None) -> Response:
+        self._answered(answer, status)
+        response = Response(status_code=status)
+        response.raw_headers = describe(descriptor, length)
+        return response
 
     def _refusal(self, answer: ResponseRecord, error: RefusedError) -> Response:
         self._answered(answer, error.status, str(error))
@@ -237,12 +215,6 @@ class Registry:
         self._observer.answered(answer)
 
 
-def _without_content(status: int, descriptor: Descriptor, length: int | None) -> Response:
-    response = Response(status_code=status)
-    response.raw_headers = describe(descriptor, length)
-    return response
-
-
 def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Response:
     """An answer of a registry, with its headers byte for byte: they were read as UTF-8, and what is not was kept.
 
@@ -257,14 +229,14 @@ def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Re
 
 
 class _Objects:
-    """The innermost middleware: routes requests for manifests and blobs, and leaves all others to the router."""
+    """Routes manifests and blobs. Starlette's router would answer a name with a line break with 404, not 400."""
 
     def __init__(self, app: ASGIApp, registry: Registry) -> None:
         self._app = app
         self._registry = registry
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        asked = read_path(scope["path"]) if scope.get("method") in _READING else None
+        asked = read_path(scope["path"]) if scope.get("method") in {"GET", "HEAD"} else None
         if asked is None:
             await self._app(scope, receive, send)
         else:

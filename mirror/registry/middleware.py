@@ -1,12 +1,11 @@
-"""Who may knock: pure-ASGI middleware in front of the two faces of a registry.
+"""Pure-ASGI middleware that decides which clients may use the client port and the peer port.
 
-The client face is for this machine alone: a loopback address, and a Host header that names one (a web page that was
-led here by DNS rebinding names its own). The peer face is for holders of the cluster secret.
+The client port requires a loopback address, and a Host header that names one: after DNS rebinding, a web page still
+sends its own name. The peer port requires the cluster secret.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
 else:
     __getattr__ = released.names_of(__name__)
 
-ADDRESSES_MAX: Final = 64
-"""Addresses of clients, and names of hosts, that were looked at; the clients of one machine have one or two."""
 _MAC: Final = MAC_HEADER.lower().encode()
 LOOPBACK_NAMES: Final = frozenset({"localhost", "127.0.0.1", "[::1]"})
 """How clients name this machine, as a rule; any other loopback address is as good."""
@@ -44,7 +41,7 @@ class LoopbackMiddleware:
         if scope["type"] != "http":
             return
         client = scope.get("client")
-        if client is None or not _is_loopback(client[0]):
+        if client is None or not ip_address(client[0]).is_loopback:
             self._observer.refused("address")
             await _refuse(send, "this port serves clients on the same machine only")
         elif not _names_loopback(_header(scope, b"host")):
@@ -81,25 +78,14 @@ def is_of_member(scope: Scope, url: bytes, mac: PeerMac, me: Target) -> bool:
     return mac.verify(value, me, scope["method"], url.decode("latin-1"), byte_range)
 
 
-@lru_cache(ADDRESSES_MAX)
-def _is_loopback(address: str) -> bool:
-    return ip_address(address).is_loopback
-
-
-@lru_cache(ADDRESSES_MAX)
 def _names_loopback(host: str) -> bool:
-    host = _without_port(host)
-    if host in LOOPBACK_NAMES:
-        return True
+    name, colon, port = host.lower().rpartition(":")
+    if not (colon and port.isdecimal()):
+        name = host.lower()
     try:
-        return ip_address(host.removeprefix("[").removesuffix("]")).is_loopback
+        return name in LOOPBACK_NAMES or ip_address(name.removeprefix("[").removesuffix("]")).is_loopback
     except ValueError:
         return False
-
-
-def _without_port(host: str) -> str:
-    name, colon, port = host.lower().rpartition(":")
-    return name if colon and port.isdecimal() else host.lower()
 
 
 def _header(scope: Scope, name: bytes) -> str:

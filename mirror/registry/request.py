@@ -6,7 +6,6 @@ of the path, or goes with the port (`mirror.settings.registry_ports`).
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -41,10 +40,6 @@ else:
 _ID: Final = ID_HEADER.lower()
 _PROTECTION: Final = PROTECTION_HEADER.lower()
 _KINDS: Final = {kind.value: kind for kind in Kind}
-NAMES_MAX: Final = 1024
-"""Repositories whose names were found valid, and queries that were read: each pull repeats them for each object."""
-OBJECTS_MAX: Final = 128
-"""The same for paths and digests: in a roll-out all nodes ask for the same ones."""
 
 
 class AskedObject(NamedTuple):
@@ -55,7 +50,6 @@ class AskedObject(NamedTuple):
     reference: str
 
 
-@lru_cache(OBJECTS_MAX)
 def read_path(path: str) -> AskedObject | None:
     """What `/v2/<name>/blobs/<digest>` and `/v2/<name>/manifests/<reference>` ask for; None for any other path."""
     before, _, reference = path.rpartition("/")
@@ -84,14 +78,14 @@ def read_request(
     registry = _named_registry(query)
     try:
         repository = _read_repository(asked.name, itself or registry)
-        reference = (_digest if asked.kind is Kind.BLOB else _reference)(asked.reference)
+        reference = (Digest.parse if asked.kind is Kind.BLOB else parse_reference)(asked.reference)
     except InvalidReferenceError as error:
         raise _refusal(error) from error
     return Request(
         repository,
         asked.kind,
         reference,
-        _read_range(headers, reference) if "range" in headers else None,
+        _read_range(headers, reference),
         headers.get("accept", ""),
         headers.get("authorization"),
         all_or_nothing=registry is None,
@@ -127,15 +121,9 @@ def _read_repository(name: str, registry: str | None) -> Repository:
         registry, _, name = name.partition("/")
         if not name or not is_registry(registry):
             raise RequestError(Code.NAME_UNKNOWN, "name the registry: ?ns=<registry> or /v2/<registry>/<name>/...")
-    return _repository(registry, name)
+    return Repository.parse(registry, name)
 
 
-_repository = lru_cache(NAMES_MAX)(Repository.parse)
-_digest = lru_cache(OBJECTS_MAX)(Digest.parse)
-_reference = lru_cache(OBJECTS_MAX)(parse_reference)
-
-
-@lru_cache(NAMES_MAX)
 def _named_registry(query: bytes) -> str | None:
     """The last `ns` of a query."""
     return dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get("ns")

@@ -5,17 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import aclosing
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, Protocol
 
-from mirror.content.cached_files import read_cached
 from mirror.content.source import FileBody, MemoryBody, read_chunks
 from mirror.content.trace import ResponseRecord
 from mirror.errors import RequestError, UnavailableError
 from mirror.oci import ByteRange, Digest
 from mirror.peers.headers import READER_HEADER, read_member
-from mirror.registry.middleware import _header, _is_loopback, _names_loopback
+from mirror.registry.middleware import _header, _names_loopback
 from mirror.registry.request import read_headers, read_path, read_request
-from mirror.registry.response import COPIED_BYTES_MAX, ContentResponse
+from mirror.registry.response import ContentResponse
+from mirror.retired.cached_files import read_cached
+from mirror.retired.limits import COPIED_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -35,7 +37,7 @@ _READER: Final = READER_HEADER.lower()
 def is_for_this_machine(scope: Scope, _url: bytes = b"") -> bool:
     """Whether `LoopbackMiddleware` accepts a request."""
     client = scope.get("client")
-    return client is not None and _is_loopback(client[0]) and _names_loopback(_header(scope, b"host"))
+    return client is not None and ip_address(client[0]).is_loopback and _names_loopback(_header(scope, b"host"))
 
 
 class ReadyAnswer(Protocol):

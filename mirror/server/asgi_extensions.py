@@ -5,7 +5,7 @@ of `http.response.body`. The answer must have a Content-Length, and a last `http
 
 - `ZERO_COPY_SEND` is ASGI's own ("Zero Copy Send" in its extensions): `file` (a descriptor, or an object that has
   one), `offset` and `count` (by default from the file's position to its end), `more_body`; and, beyond ASGI's,
-  `is_kept` and `more` (see `mirror.content.pieces.FilePiece`).
+  `is_kept` (see `mirror.content.pieces.FilePiece`).
 - `SPLICE` is this project's: `socket` (non-blocking), `count` (how many of its bytes), `silence_s` (how long it may
   give nothing although the client would take it).
 

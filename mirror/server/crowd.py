@@ -1,7 +1,7 @@
-"""How many requests of a port may wait at a time, so that a registry that hangs does not take all its connections.
+"""Limits the requests that wait on one port, so that a hanging registry does not take all its connections.
 
-What this node has is given at once, and never waits. When too many requests do, the one that has waited the longest for
-the registry with the most of them is answered with 503, and its runtime goes to that registry itself.
+At the limit, the oldest request for the registry with the most waiters gets a 503. Its runtime then goes to that
+registry itself.
 """
 
 from __future__ import annotations
@@ -24,44 +24,36 @@ log = logging.getLogger(__name__)
 
 
 class Crowd:
-    """Those who wait, by the registry that they wait for."""
+    """The waiting requests, by registry."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, dict[asyncio.Timeout, None]] = {}  # the oldest comes first
-        self._sent_away: set[asyncio.Timeout] = set()
-        self._count = 0
+        self._waiting: dict[str, list[asyncio.Timeout]] = {}  # the oldest comes first
 
     @contextmanager
     def wait(self, registry: str, limit: asyncio.Timeout) -> Iterator[None]:
-        """Be one of them, under a limit that is entered within this. Raises `UnavailableError` when sent away."""
-        self._waiting.setdefault(registry, {})[limit] = None
-        self._count += 1
-        if self._count > WAITING_MAX:
-            self._send_one_away()
+        """Count a request as waiting. Enter `limit` inside this block. Raises `UnavailableError` if it is evicted."""
+        waiting = self._waiting.setdefault(registry, [])
+        waiting.append(limit)
+        if (count := sum(map(len, self._waiting.values()))) > WAITING_MAX:
+            self._evict(count)
         try:
             yield
         except TimeoutError as error:
-            if limit in self._sent_away:
+            if limit not in waiting:
                 raise UnavailableError(f"too many requests wait, and most of them for {registry}") from error
             raise
         finally:
-            if limit in self._sent_away:
-                self._sent_away.remove(limit)
-            else:
-                self._leave(registry, limit)
+            if limit in waiting:
+                self._remove(registry, limit)
 
-    def _send_one_away(self) -> None:
+    def _evict(self, count: int) -> None:
         registry, waiting = max(self._waiting.items(), key=lambda item: len(item[1]))
-        limit = next(iter(waiting))
-        log.warning(
-            "%d requests wait, %d of them for %s: one is sent there itself", self._count, len(waiting), registry
-        )
-        self._leave(registry, limit)
-        self._sent_away.add(limit)
+        log.warning("%d requests wait, %d of them for %s: one is sent there itself", count, len(waiting), registry)
+        limit = waiting[0]
+        self._remove(registry, limit)
         limit.reschedule(asyncio.get_running_loop().time())
 
-    def _leave(self, registry: str, limit: asyncio.Timeout) -> None:
-        self._count -= 1
-        del self._waiting[registry][limit]
+    def _remove(self, registry: str, limit: asyncio.Timeout) -> None:
+        self._waiting[registry].remove(limit)
         if not self._waiting[registry]:
             del self._waiting[registry]

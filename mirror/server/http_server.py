@@ -138,18 +138,12 @@ class _Server(Server):
 
 
 class _State(ServerState):
-    """What the connections of a server share. The date is made when an answer needs it, at most once a second."""
-
-    _date_at = 0
-    _headers: list[tuple[bytes, bytes]] = []  # noqa: RUF012 (replaced, never changed)
+    """What the connections of a server share. Without the tick, each response computes its own date."""
 
     @property
     def default_headers(self) -> list[tuple[bytes, bytes]]:
-        """The headers of every answer: the date."""
-        now = int(time.time())
-        if now != self._date_at:
-            self._date_at, self._headers = now, [(b"date", formatdate(now, usegmt=True).encode())]
-        return self._headers
+        """The headers of every response."""
+        return [(b"date", formatdate(time.time(), usegmt=True).encode())]
 
     @default_headers.setter
     def default_headers(self, _: list[tuple[bytes, bytes]]) -> None:

@@ -64,7 +64,8 @@ class LimitedProtocol(HttpToolsProtocol):
         self._unparsed = 0
         self._body_bytes = 0
         self._deadline: asyncio.TimerHandle | None = None
-        self._quiet_since = 0.0
+        self.quiet_since = 0.0
+        """The loop's time at the end of the last response, or else at the start of the connection."""
         self._only_probes = False
         self._unsent = 0
         self._taken_at = 0.0
@@ -73,7 +74,7 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Take the connection, if need be in the place of an idle one."""
         super().connection_made(transport)
-        self._quiet_since = self.loop.time()
+        self.quiet_since = self.loop.time()
         self._set_deadline()
         self._look_later()
         most = min(CONNECTIONS_MAX, descriptor_limit() // CONNECTIONS_SHARE)
@@ -96,11 +97,6 @@ class LimitedProtocol(HttpToolsProtocol):
         """Whether a request has arrived whose answer is not complete."""
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is not None and not cycle.response_complete
-
-    @property
-    def quiet_since(self) -> float:
-        """When (the loop's time) the last answer was complete, or else the connection began."""
-        return self._quiet_since
 
     def give_way(self) -> None:
         """Close, for another connection; at once when it was closed before and its client does not read to the end."""
@@ -158,7 +154,7 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def on_response_complete(self) -> None:
         """From now on the connection is idle, unless more was asked."""
-        self._quiet_since = self.loop.time()
+        self.quiet_since = self.loop.time()
         super().on_response_complete()
 
     def send_400_response(self, msg: str) -> None:

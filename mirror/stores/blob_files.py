@@ -64,6 +64,16 @@ def latest_last(blobs: Path, digests: Iterable[Digest]) -> list[Digest]:
     return sorted(digests, key=came_at)
 
 
+@contextmanager
+def closed_on_failure(descriptor: int) -> Iterator[None]:
+    """Close a descriptor if the block raises, because no caller owns it yet."""
+    try:
+        yield
+    except BaseException:
+        os.close(descriptor)
+        raise
+
+
 async def open_in_thread(open_file: Callable[[], T]) -> T:
     """What `open_file` returns, whose first part is a descriptor.
 

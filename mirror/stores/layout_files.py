@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from mirror.content.cached_files import closed_on_failure, open_cached, read_cached
+from mirror import released
 from mirror.content.incoming_file import IncomingFile
 from mirror.content.socket_to_file import NoRoomError
 from mirror.error_words import in_words
@@ -42,7 +42,7 @@ from mirror.oci import (
     Kind,
     manifest_media_type,
 )
-from mirror.stores.blob_files import digest_of
+from mirror.stores.blob_files import closed_on_failure, digest_of
 from mirror.stores.layout_index import BrokenIndexError, LayoutIndex
 from mirror.stores.origins import note_origins, read_origins
 from mirror.stores.whole_files import has_noted_size, is_whole, note_size
@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mirror.oci import Repository
+else:
+    __getattr__ = released.names_of(__name__)
 
 INDEX_BYTES_MAX: Final = 32 * 1024 * 1024
 """A larger index.json is taken for broken."""
@@ -62,9 +64,6 @@ UNSAFE_AGE_S: Final = 120
 
 USE_NOTED_S: Final = 60.0
 """How exactly the time of a blob's last use is noted: each note may have to wait for the disk."""
-
-PARSED_BYTES_MAX: Final = 64 * 1024
-"""A larger manifest is not parsed on the event loop."""
 
 OTHERS: Final = 0o077
 """What a mode lets anybody do but the owner."""
@@ -203,25 +202,7 @@ class LayoutFiles:
         os.close(descriptor)
         return None
 
-    def open_cached(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:
-        """The same without waiting for the disk; None when that cannot be, and then `open` has to tell."""
-        try:
-            descriptor = open_cached(self._place(digest))
-        except OSError:
-            return None
-        if descriptor is None:
-            return None
-        with closed_on_failure(descriptor):
-            status = os.fstat(descriptor)
-            if time.time() - status.st_atime < USE_NOTED_S:
-                media_type: str | None = OCTET_STREAM
-                if kind is Kind.MANIFEST:
-                    data = read_cached(descriptor, 0, status.st_size) if status.st_size <= PARSED_BYTES_MAX else None
-                    media_type = None if data is None else manifest_media_type(data)
-                if media_type is not None:
-                    return descriptor, Descriptor(media_type, digest, status.st_size)
-        os.close(descriptor)
-        return None
+    open_cached = released.method("cached_objects.open_in_layout")
 
     def describe_manifest(self, digest: Digest) -> Descriptor | None:
         """The descriptor of a manifest, its media type read from its bytes; None when it cannot be read."""
@@ -413,6 +394,8 @@ def _close_to_others(path: Path | str) -> None:
 
 def _note_use(descriptor: int, status: os.stat_result) -> None:
     """Set the time of last access, which most file systems are mounted not to do at every read."""
+    if time.time() - status.st_atime < USE_NOTED_S:
+        return
     try:
         os.utime(descriptor, ns=(time.time_ns(), status.st_mtime_ns))
     except PermissionError:

@@ -17,13 +17,12 @@ import logging
 import os
 import time
 from collections import OrderedDict
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from asyncinotify import Inotify, Mask
 
-from mirror.content.cached_files import read_cached
+from mirror import released
 from mirror.content.source import Content, FileBody
 from mirror.content.threads import in_thread, in_thread_or_here
 from mirror.errors import NotFoundError, UnavailableError
@@ -33,7 +32,6 @@ from mirror.stores.blob_files import digest_of, open_in_thread, without_collecti
 from mirror.stores.layout_files import LayoutFiles, PartialBlob
 from mirror.stores.layout_index import BrokenIndexError, LayoutIndex
 from mirror.stores.layout_ingest import LayoutIngest
-from mirror.stores.manifests_in_memory import MANIFEST_BYTES_KEPT_MAX, ManifestsInMemory, manifest_content
 from mirror.stores.notes import Arrival
 from mirror.stores.referring import find_referring
 from mirror.stores.tags import TagName, TagRecord, changes
@@ -86,7 +84,6 @@ class OciLayout:
         self._tags: dict[TagName, TagRecord] = {}  # those of the index whose manifest is here
         self._awaited: dict[TagName, TagRecord] = {}
         self._ingesting: set[Digest] = set()
-        self._manifests = ManifestsInMemory(time.monotonic)
         self._doubted: set[Digest] = set()
         self._changing = asyncio.Lock()
         self._running: set[asyncio.Task[Any]] = set()
@@ -119,39 +116,12 @@ class OciLayout:
         file, descriptor = await self._opened(digest, request.kind)
         if digest in self._blobs:
             self._blobs.move_to_end(digest)
-        return self._content(file, descriptor, request)
-
-    def at_hand(self, request: Request) -> Content | None:
-        """What can be opened without waiting for the disk."""
-        digest = request.digest
-        size, opened = self._blobs.get(digest), None
-        if size is not None and request.kind is Kind.MANIFEST and (kept := self._manifests.find(digest)):
-            self._blobs.move_to_end(digest)
-            return manifest_content(kept, request)
-        with suppress(OSError):  # `open` tells
-            opened = None if size is None else self._files.open_cached(digest, request.kind)
-        if opened is None:
-            return None
-        if opened[1].size != size:
-            os.close(opened[0])
-            return None
-        self._blobs.move_to_end(digest)
-        if request.kind is Kind.MANIFEST and size is not None and size <= MANIFEST_BYTES_KEPT_MAX:
-            return self._manifest(*opened, request)
-        return self._content(*opened, request)
-
-    def _manifest(self, file: int, descriptor: Descriptor, request: Request) -> Content | None:
-        data = read_cached(file, 0, descriptor.size or 0)
-        os.close(file)
-        if data is None or not descriptor.digest.matches(data):
-            return None
-        return manifest_content(self._manifests.keep(descriptor, data), request)
-
-    def _content(self, file: int, descriptor: Descriptor, request: Request) -> Content:
         assert descriptor.size is not None
         positions = range(descriptor.size) if request.range is None else request.range.resolve(descriptor.size)
         body = FileBody(file, positions, partial(self._doubt, descriptor.digest))
         return Content(descriptor, positions, body, origin="store")
+
+    at_hand = released.method("cached_objects.layout_at_hand")
 
     @property
     def keeps(self) -> bool:
@@ -394,9 +364,7 @@ class OciLayout:
         """An object's file, which is as long as it was when it was kept. Raises `SourceError`."""
         size = self._blobs[digest]
         try:
-            opened = self._files.open_cached(digest, kind) or await open_in_thread(
-                partial(self._files.open, digest, kind)
-            )
+            opened = await open_in_thread(partial(self._files.open, digest, kind))
         except OSError as error:
             if is_fault_of_file(error):
                 raise await self._withdraw(digest, str(error)) from error

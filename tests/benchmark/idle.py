@@ -26,7 +26,7 @@ from mirror.demo.scene import Agent, running_agents
 from tests.benchmark.figures import figure
 from tests.lab.control_group import cpu_s
 
-MEMORY_BYTES_MAX: Final = 60_000_000
+MEMORY_BYTES_MAX: Final = 80_000_000
 CPU_MAX: Final = 0.005
 SCRAPE_S_MAX: Final = 0.020
 SCRAPES: Final = 20

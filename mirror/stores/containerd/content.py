@@ -25,12 +25,19 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from asyncinotify import Inotify, Mask
 
-from mirror.content.cached_files import closed_on_failure, open_cached, read_cached
+from mirror import released
 from mirror.content.threads import in_thread, in_thread_or_here
 from mirror.errors import NotFoundError, UnavailableError
 from mirror.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
-from mirror.stores.blob_files import digest_of, latest_last, names_in, open_in_thread, without_collections
+from mirror.stores.blob_files import (
+    closed_on_failure,
+    digest_of,
+    latest_last,
+    names_in,
+    open_in_thread,
+    without_collections,
+)
 from mirror.stores.referring import find_referring
 from mirror.stores.whole_files import is_fault_of_file, is_whole
 
@@ -75,7 +82,6 @@ class ContentDirectory:
 
     def __init__(self, path: Path, rescan_interval_s: float) -> None:
         self._path = path
-        self._blobs = f"{path}/blobs"
         self._rescan_interval_s = rescan_interval_s
         self._warned = ""
         self._listed: dict[str, int] | None = None
@@ -94,7 +100,7 @@ class ContentDirectory:
 
     def move(self, path: Path) -> None:
         """Read another directory from now on; `changes` reports the difference."""
-        self._path, self._blobs, self._listed = path, f"{path}/blobs", None
+        self._path, self._listed = path, None
         self._list_again()
 
     def lacks(self, digest: Digest) -> bool:
@@ -147,60 +153,28 @@ class ContentDirectory:
     async def open(self, digest: Digest) -> tuple[int, int]:
         """A file descriptor, which is the caller's to close, and the size. Raises as `size` does."""
 
-        def sized(descriptor: int) -> tuple[int, int]:
+        def open_file() -> tuple[int, int]:
+            descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             with closed_on_failure(descriptor):
                 return descriptor, os.fstat(descriptor).st_size
-
-        def open_file() -> tuple[int, int]:
-            return sized(os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC))
 
         if digest in self._spoilt:
             raise NotFoundError(f"containerd's file of {digest} is not whole")
         self._refuse_lacking(digest)
         with _failures_told(digest):
             try:
-                if (descriptor := open_cached(self._place(digest))) is not None:
-                    return sized(descriptor)
                 return await open_in_thread(open_file)
             except OSError as error:
                 if is_fault_of_file(error):
                     self.doubt(digest)
                 raise
 
-    def open_at_hand(self, digest: Digest) -> int | None:
-        """The same if it needs nothing from the disk, and the object is known to be whole."""
-        known = self.sizes.get(digest)
-        if known is None or digest in self._spoilt:
-            return None
-        opened = self._opened_at_hand(digest)
-        if opened is not None and opened[1] != known:
-            os.close(opened[0])
-            return None
-        return opened[0] if opened else None
-
-    def read_at_hand(self, digest: Digest, bytes_max: int) -> bytes | None:
-        """A small object, if its bytes are in memory."""
-        opened = self._opened_at_hand(digest)
-        if opened is None:
-            return None
-        descriptor, size = opened
-        try:
-            return read_cached(descriptor, 0, size) if 0 < size <= bytes_max else None
-        finally:
-            os.close(descriptor)
+    open_at_hand = released.method("cached_objects.open_at_hand")
+    read_at_hand = released.method("cached_objects.read_at_hand")
 
     def _refuse_lacking(self, digest: Digest) -> None:
         if self.lacks(digest):
             raise NotFoundError(f"containerd does not have {digest}")
-
-    def _opened_at_hand(self, digest: Digest) -> tuple[int, int] | None:
-        if self.lacks(digest):
-            return None
-        with suppress(OSError):  # whoever opens it in the ordinary way finds out
-            if (descriptor := open_cached(self._place(digest))) is not None:
-                with closed_on_failure(descriptor):
-                    return descriptor, os.fstat(descriptor).st_size
-        return None
 
     def doubt(self, digest: Digest) -> None:
         """A file could not be read, or may be too short: read all of it, and withdraw it if that is so."""
@@ -273,10 +247,6 @@ class ContentDirectory:
     def file(self, digest: Digest) -> Path:
         """Where an object is, if it is here."""
         return self._path / "blobs" / digest.algorithm / digest.hex
-
-    def _place(self, digest: Digest) -> str:
-        """The same as a text, which takes a tenth of the time to make."""
-        return f"{self._blobs}/{digest.algorithm}/{digest.hex}"
 
     def _watch(self, stack: AsyncExitStack) -> tuple[Inotify | None, str]:
         """Watch every directory that exists, outermost first; None and the reason when that is not possible."""

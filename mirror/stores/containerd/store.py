@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mirror.content.cached_files import closed_on_failure
-from mirror.content.source import Content, FileBody
+from mirror import released
+from mirror.content.source import Content, FileBody, part_in_memory
 from mirror.content.threads import in_thread
 from mirror.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
+from mirror.stores.blob_files import closed_on_failure
 from mirror.stores.containerd import labels
 from mirror.stores.containerd.connection import Absence, connect
 from mirror.stores.containerd.content import ContentDirectory
@@ -21,7 +21,6 @@ from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
 from mirror.stores.containerd.pins import Pins
 from mirror.stores.containerd.unpinned import Unpinned
-from mirror.stores.manifests_in_memory import MANIFEST_BYTES_KEPT_MAX, Kept, ManifestsInMemory, manifest_content
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
@@ -65,7 +64,6 @@ class ContainerdStore:
         self._names = ImageNames(settings.socket, settings.namespaces, settings.reconcile_interval_s, self._absence)
         self._directory: ContentDirectory | None = None
         self._root: RootWatch | None = None
-        self._manifests = ManifestsInMemory(time.monotonic)
 
     async def resolve(self, request: Request) -> Descriptor:
         """Which object is meant. Raises `NotFoundError`, or `UnavailableError` when the disk fails."""
@@ -74,28 +72,22 @@ class ContainerdStore:
             size = await self._content.size(digest)
             await self._check_size(digest, size, request.size)
             return Descriptor(OCTET_STREAM, digest, size)
-        return (await self._manifest(digest)).descriptor
+        descriptor, _ = await self._manifest(digest)
+        return descriptor
 
     async def open(self, request: Request) -> Content:
         """Open an object. Raises as `resolve` does, and `CorruptError` for a manifest that the disk spoiled."""
         digest = self._digest(request)
         if request.kind is Kind.MANIFEST:
-            return manifest_content(await self._manifest(digest), request)
+            descriptor, data = await self._manifest(digest)
+            return Content(descriptor, *part_in_memory(data, request), "store")
         file, size = await self._content.open(digest)
         with closed_on_failure(file):
             await self._check_size(digest, size, request.size)
-        return _blob_content(file, size, request)
+        positions = request.range.resolve(size) if request.range else range(size)
+        return Content(Descriptor(OCTET_STREAM, digest, size), positions, FileBody(file, positions), "store")
 
-    def at_hand(self, request: Request) -> Content | None:
-        """What can be opened, and a manifest verified, without waiting for the disk."""
-        directory, digest = self._directory, request.digest
-        if directory is None:
-            return None
-        if request.kind is Kind.MANIFEST:
-            manifest = self._manifest_at_hand(digest)
-            return manifest_content(manifest, request) if manifest else None
-        file = directory.open_at_hand(digest)
-        return None if file is None else _blob_content(file, directory.sizes[digest], request)
+    at_hand = released.method("cached_objects.containerd_at_hand")
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
         """Content and tags, then every change, as `Store.watch` promises.
@@ -219,38 +211,21 @@ class ContainerdStore:
                         return size
         return None
 
-    async def _manifest(self, digest: Digest) -> Kept:
+    async def _manifest(self, digest: Digest) -> tuple[Descriptor, bytes]:
         """A manifest with its bytes, which are verified: they are few, and a power cut can leave an empty file."""
-        if (at_hand := self._manifest_at_hand(digest)) is not None:
-            return at_hand
         data = await self._content.read(digest, MANIFEST_BYTES_MAX)
         matches, media_type = await in_thread(lambda: (digest.matches(data), manifest_media_type(data)))
         if not matches:
             raise CorruptError(f"the file of {digest} has other bytes; remove it with `ctr content rm`")
         if media_type is None:
             raise NotFoundError(f"{digest} is not a manifest")
-        return Kept(Descriptor(media_type, digest, len(data)), data)
-
-    def _manifest_at_hand(self, digest: Digest) -> Kept | None:
-        """The same for one that is in memory, and so small that a thread would cost more than to verify it."""
-        if (kept := self._manifests.find(digest)) is not None and self._content.has(digest):
-            return kept
-        data = self._content.read_at_hand(digest, MANIFEST_BYTES_KEPT_MAX)
-        media_type = manifest_media_type(data) if data is not None and digest.matches(data) else None
-        if data is None or media_type is None:
-            return None
-        return self._manifests.keep(Descriptor(media_type, digest, len(data)), data)
+        return Descriptor(media_type, digest, len(data)), data
 
     def _pinning(self, directory: ContentDirectory) -> Pins | Unpinned:
         socket, namespaces = self._settings.socket, self._settings.namespaces
         if self._settings.pin_bytes_max:
             return Pins(socket, namespaces, self._settings.pin_bytes_max, directory, self._absence)
         return Unpinned(socket, namespaces, directory, self._absence)
-
-
-def _blob_content(file: int, size: int, request: Request) -> Content:
-    positions = request.range.resolve(size) if request.range else range(size)
-    return Content(Descriptor(OCTET_STREAM, request.digest, size), positions, FileBody(file, positions), "store")
 
 
 async def _eventless(work: Callable[[], Awaitable[Never]]) -> AsyncGenerator[list[StoreEvent], None]:

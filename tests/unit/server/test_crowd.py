@@ -40,8 +40,6 @@ async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away
     going_on.set()
     assert [await task for task in (tasks[0], *tasks[3:])] == ["answer"] * 4
     assert not crowd._waiting
-    assert not crowd._count
-    assert not crowd._sent_away
 
 
 async def test_who_is_out_of_time_or_cancelled_leaves() -> None:

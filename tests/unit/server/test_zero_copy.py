@@ -10,16 +10,19 @@ import os
 import random
 import socket
 import struct
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from mirror.server import http_server, pipes, sendfile, zero_copy
+from mirror.server import http_server, sendfile, zero_copy
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from tests.serving import HOST, free_port, serving
 
@@ -27,8 +30,6 @@ MEGABYTE = 1024 * 1024
 DATA = random.Random(3).randbytes(9 * MEGABYTE + 7)
 """More than the kernel buffers for a client that reads nothing (tcp_wmem is 4 MiB at most by default)."""
 HELLO = b"hello"
-PIPE = 2
-"""The descriptors of a pipe: one that was used last may wait for its next use."""
 
 
 def request(path: str, method: str = "GET", *lines: str) -> bytes:
@@ -216,7 +217,7 @@ async def test_clients_that_leave_leave_nothing_behind(app: App, path: str, *, r
                 if reset:
                     http.reset()
             await until(lambda: not app.running)
-        await until(lambda: descriptors() <= before + PIPE)
+        await until(lambda: descriptors() <= before)
         assert len(app.errors) == 20
         assert {type(error) for error in app.errors} == {ClientGoneError}
         assert max(error.sent for error in app.errors) < len(DATA)
@@ -231,7 +232,7 @@ async def test_a_client_that_reads_only_the_beginning_costs_little_more_than_tha
             await asyncio.sleep(0.3)
         await until(lambda: not app.running)
     # What asyncio's reader and the kernel's buffer on this side take is not asked for, but taken.
-    assert 0 < app.errors[0].sent < zero_copy.UNSENT_BYTES_MAX + MEGABYTE
+    assert 0 < app.errors[0].sent < sendfile.UNSENT_BYTES_MAX + MEGABYTE
 
 
 async def test_it_is_told_whether_a_client_keeps_up(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -370,7 +371,7 @@ async def test_no_more_bytes_are_taken_from_the_source_than_asked_for(app: App) 
 
 
 async def test_without_a_pipe_the_bytes_are_read_and_sent(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipes, "PIPES_MAX", 0)
+    monkeypatch.setattr(sendfile, "PIPES_MAX", 0)
     async with serving(app) as url, client(url) as http:
         await http.ask(request("/socket"), request("/hello"))
         assert await http.answer() == DATA
@@ -389,9 +390,9 @@ async def test_a_window_that_may_have_to_come_from_the_disk_is_read_by_a_thread(
         asked.append(position)
         raise OSError(says, "it is cold")
 
-    def noted(file: int, position: int, size: int) -> None:
+    def noted(file: int, position: int, size: int) -> str:
         read.append(position)
-        read_ahead(file, position, size)
+        return read_ahead(file, position, size)
 
     monkeypatch.setattr(os, "preadv", cold)
     monkeypatch.setattr(sendfile, "_read_ahead", noted)
@@ -508,3 +509,50 @@ async def test_without_a_descriptor_for_the_clients_connection_the_bytes_are_rea
         monkeypatch.setattr(os, "dup", full)
         await http.ask(request(path))
         assert await http.answer() == DATA
+
+
+@pytest.mark.parametrize("path", ["/file", "/socket"])
+async def test_a_fast_client_does_not_keep_the_event_loop_to_itself(
+    app: App, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turns, sent_in_turn = 0, Counter[int]()
+
+    def accept(size: int) -> int:
+        sent_in_turn[turns] += min(size, MEGABYTE)
+        return min(size, MEGABYTE)
+
+    monkeypatch.setattr(os, "sendfile", lambda _out, _in, _offset, size: accept(size))
+    monkeypatch.setattr(os, "splice", lambda _in, _out, size, flags: accept(size))
+    app.events = lambda _: None
+    async with serving(app) as url, client(url) as http, asyncio.timeout(10):
+        await http.ask(request(path))
+        while app.running or not sent_in_turn:
+            turns += 1
+            await asyncio.sleep(0)
+    assert max(sent_in_turn.values()) <= 2 * sendfile.WINDOW_BYTES  # a splice counts into and out of the pipe
+
+
+async def test_a_client_that_leaves_while_the_source_is_silent_ends_the_response_at_once(app: App) -> None:
+    app.silence_s, app.events = 60, lambda end: end.sendall(HELLO)
+    async with serving(app) as url:
+        async with client(url) as http:
+            await http.ask(request("/socket"))
+            await http.head()
+            await http.reader.readexactly(len(HELLO))
+        await until(lambda: bool(app.errors))
+    assert [(type(error), error.sent) for error in app.errors] == [(ClientGoneError, len(HELLO))]
+
+
+async def test_the_released_movers_send_a_file_and_a_socket(app: App) -> None:
+    movers, pool = import_module("mirror.movers"), import_module("mirror.pipes").PipePool()
+    (ours, theirs), (source, end), pipe = socket.socketpair(), socket.socketpair(), pool.take()
+    with ours, theirs, source, end, app.file.open("rb") as file, ThreadPoolExecutor(1) as disk:
+        ours.setblocking(False)
+        source.setblocking(False)
+        assert await movers.FileMover(ours, file.fileno(), range(7, 107), disk, lambda: True).done == ""
+        end.sendall(HELLO)
+        end.close()
+        mover = movers.SocketMover(ours, source, len(HELLO) + 1, 5, pipe)
+        assert (await mover.done, mover.sent) == ("it ended 1 bytes early", len(HELLO))
+        assert theirs.recv(1000) == DATA[7:107] + HELLO
+    pool.give_back(pipe, empty=False)

@@ -9,14 +9,14 @@ import pytest
 
 from mirror.content.source import MemoryBody, Request
 from mirror.oci import OCI_MANIFEST, ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore
-from mirror.stores.manifests_in_memory import (
+from mirror.retired.manifests_in_memory import (
     COUNT_MAX,
     KEPT_S,
     MANIFEST_BYTES_KEPT_MAX,
     ManifestsInMemory,
     manifest_content,
 )
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.oci_layout import OciLayout
 
 if TYPE_CHECKING:

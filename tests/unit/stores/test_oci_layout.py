@@ -22,7 +22,7 @@ from mirror.content.source import Request, read_all
 from mirror.demo.image_builder import build_image
 from mirror.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository, Tag
-from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, layout_files, oci_layout
+from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, oci_layout
 from mirror.stores.layout_files import LayoutError
 from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_S, OciLayout
 
@@ -369,8 +369,7 @@ async def test_what_a_crash_left_behind_is_removed_at_the_start(tmp_path: Path) 
     await ingest.abort()
 
 
-async def test_an_early_hang_up_costs_no_file_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layout_files, "open_cached", lambda _: None)
+async def test_an_early_hang_up_costs_no_file_descriptor(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, b"abc")
     before = len(list(Path("/proc/self/fd").iterdir()))
@@ -904,7 +903,6 @@ async def test_a_lack_of_descriptors_is_not_held_against_a_file(
         raise OSError(errno.EMFILE, "too many open files")
 
     with monkeypatch.context() as patch:
-        patch.setattr(layout_files, "open_cached", full)
         patch.setattr(os, "open", full)
         with pytest.raises(UnavailableError):
             await store.open(asked(Digest.of(b"a layer")))

@@ -10,11 +10,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 _OPENAT2: Final = 437
 """The number of the call, the same on all architectures that Linux has had since 2011."""
@@ -49,16 +45,6 @@ def open_cached(path: str) -> int | None:
     if number in _NOT_NOW:
         return None
     raise OSError(number, os.strerror(number), path)
-
-
-@contextmanager
-def closed_on_failure(descriptor: int) -> Iterator[None]:
-    """Whatever fails within closes the descriptor, which else would be nobody's."""
-    try:
-        yield
-    except BaseException:
-        os.close(descriptor)
-        raise
 
 
 def read_cached(descriptor: int, start: int, size: int) -> bytes | None:
