@@ -6,8 +6,9 @@ The tables; `gossip.released` does it, and is loaded when somebody asks for a fo
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -21,12 +22,13 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.authorization": "mirror.access.authorization",
     "mirror.belonging": "mirror.access.provenance",
     "mirror.bootstrap": "mirror.seeds.bootstrap",
-    "mirror.cached_files": "mirror.content.cached_files",
+    "mirror.cached_files": "mirror.retired.cached_files",
     "mirror.challenge": "mirror.upstream.challenge",
     "mirror.choice": "mirror.peers.ranking",
     "mirror.cluster": "mirror.cluster.index",
     "mirror.content.rounds": "mirror.retired.rounds",
     "mirror.content.streamed_body": "mirror.retired.streamed_body",
+    "mirror.content.cached_files": "mirror.retired.cached_files",
     "mirror.content_response": "mirror.registry.response",
     "mirror.control": "mirror.local_api.control",
     "mirror.doctor.containerd_config": "mirror.runtimes.containerd_config",
@@ -80,7 +82,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.peers": "mirror.peers.source",
     "mirror.peers.comparison": "mirror.retired.comparison",
     "mirror.pieces": "mirror.content.pieces",
-    "mirror.pipes": "mirror.server.pipes",
+    "mirror.pipes": "mirror.retired.pipes",
     "mirror.policy": "mirror.access.policy",
     "mirror.registries": "mirror.upstream.endpoints",
     "mirror.registries_conf": "mirror.runtimes.podman",
@@ -92,11 +94,13 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.resuming": "mirror.content.resuming",
     "mirror.schema": "mirror.settings.schema",
     "mirror.server.in_time": "mirror.retired.in_time",
+    "mirror.server.pipes": "mirror.retired.pipes",
     "mirror.settings": "mirror.settings.settings",
     "mirror.single_flight": "mirror.transfers.single_flight",
     "mirror.sizes": "mirror.content.expected_sizes",
     "mirror.source": "mirror.content.source",
     "mirror.spool": "mirror.transfers.spool",
+    "mirror.stores.manifests_in_memory": "mirror.retired.manifests_in_memory",
     "mirror.suspicion": "mirror.peers.quarantine",
     "mirror.tags": "mirror.access.tags",
     "mirror.takeover": "mirror.runtimes.existing_hosts",
@@ -126,7 +130,18 @@ _ADAPTED: Final = (
     "mirror.suspicion.SuspicionObserver",
     "mirror.upstream.Upstream",
 )
+_LIMITS: Final = (
+    "mirror.registry.middleware.ADDRESSES_MAX",
+    "mirror.registry.request.NAMES_MAX",
+    "mirror.registry.request.OBJECTS_MAX",
+    "mirror.registry.response.COPIED_BYTES_MAX",
+    "mirror.server.sendfile.AHEAD_BYTES",
+    "mirror.server.sendfile.GATHER_BYTES",
+    "mirror.server.zero_copy.JOINED_BYTES_MAX",
+    "mirror.stores.layout_files.PARSED_BYTES_MAX",
+)
 NAMES: Final[Mapping[str, str]] = {
+    **{name: f"mirror.retired.limits.{name.rpartition('.')[2]}" for name in _LIMITS},
     **{name: f"mirror.retired.first_release.{name.rpartition('.')[2]}" for name in _ADAPTED},
     "mirror.belonging.Belonging": "mirror.access.provenance.Provenance",
     "mirror.bootstrap.Asked": "mirror.seeds.asked.Asked",
@@ -135,6 +150,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.choice.Standing": "mirror.peers.ranking.PeerRanking",
     "mirror.cli.COMMANDS": "mirror.commands.every.COMMANDS",
     "mirror.content.gaps.open_rest": "mirror.retired.rest.open_rest",
+    "mirror.content.cached_files.closed_on_failure": "mirror.stores.blob_files.closed_on_failure",
     "mirror.doors.DoorObserver": "mirror.server.request_limits.RefusalObserver",
     "mirror.doors.LoopbackDoor": "mirror.registry.middleware.LoopbackMiddleware",
     "mirror.doors.PeerDoor": "mirror.registry.middleware.PeerMacMiddleware",
@@ -176,6 +192,11 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.registry.middleware.is_for_this_machine": "mirror.retired.at_hand.is_for_this_machine",
     "mirror.registry.request.READ": "mirror.retired.at_hand.READ",
     "mirror.request_limits.ConnectionObserver": "mirror.server.request_limits.RefusalObserver",
+    **{
+        f"mirror.server.sendfile.{name}": f"mirror.retired.movers.{name}"
+        for name in ("FileMover", "Mover", "SocketMover")
+    },
+    "mirror.server.zero_copy.UNSENT_BYTES_MAX": "mirror.server.sendfile.UNSENT_BYTES_MAX",
     **{f"mirror.server.zero_copy.{name}": f"mirror.retired.at_hand.{name}" for name in ("FindAnswer", "ReadyAnswer")},
     **{
         f"mirror.stores.containerd.client.{name}": f"mirror.stores.containerd.connection.{name}"
@@ -228,6 +249,16 @@ def names_of(package: str) -> Callable[[str], object]:
         return FormerPaths(MODULES, NAMES).names_of(package)(name)
 
     return find
+
+
+def method(name: str) -> Callable[..., Any]:
+    """A released method that the agent never calls. `name` is a function below `mirror.retired`, loaded on use."""
+    module, _, function = name.rpartition(".")
+
+    def call(*args: object, **kwargs: object) -> object:
+        return getattr(import_module(f"mirror.retired.{module}"), function)(*args, **kwargs)
+
+    return call
 
 
 sys.meta_path.append(_WhenAsked())

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
     from mirror.content.gaps import Gaps
 
-    More = Callable[[Callable[[], None]], int | None]
-
 FILE_READ_BYTES: Final = 1024 * 1024
 """How much of a file is read at a time, in a thread. Larger reads cost memory per transfer and save little."""
 SOCKET_READ_BYTES: Final = 64 * 1024
@@ -48,7 +46,7 @@ class FilePiece:
     sent: int = 0
     failure: str = ""
     """Why `sent` is less than `length`, in words for a log."""
-    more: More | None = None
+    more: object = None
 
 
 @dataclass(slots=True)

@@ -7,7 +7,6 @@ A *call site* is a place in `mirror/` that asks the kernel or a thread pool for 
 from __future__ import annotations
 
 import concurrent.futures
-import ctypes
 import errno
 import fcntl
 import io
@@ -23,7 +22,6 @@ from types import FrameType
 from typing import NamedTuple
 
 import mirror
-from mirror.content import cached_files
 
 PRODUCT = str(Path(mirror.__file__).parent) + os.sep
 TESTS = str(Path(__file__).parent.parent) + os.sep
@@ -70,7 +68,6 @@ NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
 NO_DISK = (errno.ENOSPC, errno.EIO)
 ERRORS = {
     "open": (*NO_DESCRIPTOR, errno.ENOMEM, errno.EIO),
-    "openat2": (errno.EMFILE, errno.EIO),
     "io.open": (errno.EMFILE, errno.ENOSPC, errno.EIO),
     "dup": (errno.EMFILE,),
     "pipe2": NO_DESCRIPTOR,
@@ -128,7 +125,6 @@ class Injection:
             self._wrap(socket.socket, name, name)
         self._wrap(socket.socket, "__init__", "socket", fails_if=asks_the_kernel)
         self._wrap(concurrent.futures.ThreadPoolExecutor, "submit", "submit")
-        self._wrap(cached_files, "_syscall", "openat2")
         return self
 
     def __exit__(self, *exc_info):
@@ -155,9 +151,6 @@ class Injection:
         setattr(owner, name, wrapper)
 
     def _failed(self, call, error, real, arguments, named):
-        if call == "openat2":
-            ctypes.set_errno(error)
-            return -1
         if error == THREAD:  # as Python has it: the work is in the queue already, and another thread will do it
             real(*arguments, **named)
         if error == SHORT:

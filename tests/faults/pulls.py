@@ -65,10 +65,9 @@ async def whole(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def touched(scene: Scene, agent: Agent, path: str) -> None:
-    """The file was opened to write, so it is looked at, and the kernel does not have its name in memory."""
-    with patch("mirror.stores.containerd.content.open_cached", return_value=None):
-        os.close(os.open(agent.files / path.rpartition(":")[2], os.O_RDWR))
-        await scene.pull(agent, path)
+    """The file was opened to write, so it is looked at."""
+    os.close(os.open(agent.files / path.rpartition(":")[2], os.O_RDWR))
+    await scene.pull(agent, path)
 
 
 async def several(scene: Scene, agent: Agent, path: str) -> None:

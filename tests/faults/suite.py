@@ -56,13 +56,11 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
     with (
         tempfile.TemporaryDirectory(prefix="skvaller-faults-") as directory,
         patch("mirror.transfers.transfer.LINGER_S", 0.05),
-        patch("mirror.stores.manifests_in_memory.KEPT_S", 0.0),
         patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
         patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 512 * 1024),
         patch("mirror.peers.upload_slots.CHAIN_MAX", 0),
         patch("mirror.upstream.refusals.RETRY_S", 0.0),
         patch("mirror.herd.claims.YOUNG_S", 0.0),
-        patch("mirror.server.pipes.IDLE_MAX", 0),
         patch("mirror.app.Watchdog"),  # a machine that runs other tests as well may hold this process up for seconds
         Injection() as injection,
     ):

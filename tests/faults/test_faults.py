@@ -78,7 +78,7 @@ MUTANTS = (
     ),
     Mutant(
         "a file stays open when it cannot be looked at",
-        "content/cached_files.py",
+        "stores/blob_files.py",
         "        os.close(descriptor)\n        raise",
         "        raise",
         "from the own containerd, 20",

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from mirror.content import cached_files
-from mirror.content.cached_files import open_cached, read_cached
+from mirror.retired import cached_files
+from mirror.retired.cached_files import open_cached, read_cached
 
 DATA = os.urandom(100_000)
 TRIES = 1000

@@ -27,7 +27,7 @@ from mirror.peers.source import Peers
 from mirror.pull import Pull
 from mirror.registry.endpoints import create_registry
 from mirror.server import zero_copy
-from mirror.server.sendfile import SocketMover
+from mirror.server.sendfile import Sender
 from mirror.stores import Ingest, StoreEvent
 from mirror.stores.oci_layout import OciLayout
 from mirror.transfers.single_flight import Transfers
@@ -142,12 +142,12 @@ async def test_a_blob_comes_through_unchanged_over_connections_that_are_used_aga
 async def test_a_relayed_blob_is_not_read_by_the_relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spliced: list[int] = []
 
-    class Counting(SocketMover):
-        def _moved(self, size: int) -> None:
-            spliced.append(size)
-            super()._moved(size)
+    class Counting(Sender):
+        async def send_socket(self, piece, pipe):
+            await super().send_socket(piece, pipe)
+            spliced.append(self.sent)
 
-    monkeypatch.setattr(zero_copy, "SocketMover", Counting)
+    monkeypatch.setattr(zero_copy, "Sender", Counting)
     async with real_peer(tmp_path) as url, mirror_of(url) as mirror:
         await pull(mirror)
     assert sum(spliced) >= SIZE - READ_BYTES - client.HEAD_BYTES_MAX
