@@ -1,17 +1,15 @@
-"""Watching a herd: which node has an object from which, and how far each is, for whoever looks at it now.
+"""Shows a rollout: which node downloads a blob from which, and how far each is.
 
-No node knows that: each knows from whom its bytes come and to whom it gives them. So a look asks its way: this node,
-the object's coordinators, who know its leaders, and some of its holders; then whomever those name. A member is asked on
-its peer face, with a MAC as for content:
+A node knows only its own uploaders and readers. So a *survey* asks this node, the blob's coordinators and some holders,
+and then the members that those name. The request goes to the peer listener, with a MAC as for content:
 
-    GET /-/herd?digest=sha256:...&registry=docker.io    its `messages.Part`, as JSON
+    GET /-/herd?digest=sha256:...&registry=docker.io    the member's `messages.Part`, as JSON
 
-Whoever was given wrong bytes asks those through whom they came who gave them (`HerdWatch.relayed`), and a node in a
-chain asks its neighbours (`mirror.herd.in_step`). Nothing else is asked while nobody looks.
+The same request asks relays for the origins of suspect bytes (`HerdWatch.relayed`), and neighbours in a chain for their
+progress (`mirror.herd.in_step`).
 
-A look asks members only, each once, `AT_ONCE` at a time, `ASKED_MAX` at most, for `LOOK_S` at most; and a node looks
-once in `TURN_S`, whoever wants it, so that it asks `ASKED_MAX` questions a second at most. Of members beyond that it is
-told who gives to them, and nothing else.
+A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `LOOK_S`. A node runs one
+survey in `TURN_S`, however many clients watch.
 """
 
 from __future__ import annotations
@@ -41,19 +39,19 @@ if TYPE_CHECKING:
 
 PATH: Final = "/-/herd"
 ASKED_MAX: Final = 512
-"""In a tree with two children to a node that is enough to hear of 1,024 nodes, as half of them give to nobody."""
+"""In a tree with two children to a node this finds 1,024 nodes, because half of them are leaves."""
 AT_ONCE: Final = 16
 HOLDERS_ASKED_MAX: Final = 16
-"""Who has the object whole gives it to others as well; but of a thousand such nodes few do."""
+"""Holders upload too, but only a few of a thousand do."""
 ANSWER_S: Final = 1.0
 LOOK_S: Final = 5.0
 ROUNDS_MAX: Final = 3
-"""How often relays are asked that others named: it takes `ANSWER_S` each time at most, and a pull waits for it."""
+"""Relays may name further relays. Each round takes up to `ANSWER_S`, and a pull waits for it."""
 TURN_S: Final = 1.0
 
 
 class Givers(Protocol):
-    """The peers, as far as watching goes."""
+    """What a survey needs from the peers."""
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
         """What a member answers. Raises `UnavailableError`."""
@@ -61,7 +59,7 @@ class Givers(Protocol):
 
 
 class Members(Index, Protocol):
-    """The cluster, as far as watching goes."""
+    """What a survey needs from the cluster."""
 
     def roster(self) -> Roster:
         """The live members."""
@@ -70,10 +68,7 @@ class Members(Index, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Tells this node's own part in any herd.
-
-    `leaders` are those that it knows as an object's coordinator, `given` tells who gave what may be wrong.
-    """
+    """Reports this node's part in a rollout. `leaders` asks its coordinator, and `given` its quarantine."""
 
     node: Node
     journal: Journal
@@ -82,7 +77,7 @@ class Parts:
     given: Callable[[Digest], Given]
 
     def of(self, registry: str, digest: Digest) -> Part:
-        """How this node takes part now. An object that comes in the name of two registries is one herd here."""
+        """How this node takes part now. A blob that comes from two registries is shown as one rollout."""
         answers = [entry for entry in self.journal.running() if entry.digest == str(digest)]
         readers = dict.fromkeys(entry.reader for entry in answers if entry.face in {"peer", PIECE} and entry.reader)
         given = self.given(digest)
@@ -109,7 +104,7 @@ class Parts:
 
 
 class HerdWatch:
-    """Looks at herds: at this node's own part, and by asking the `peers` in the `cluster` for theirs."""
+    """Surveys rollouts: combines this node's own part with those that the `peers` report."""
 
     def __init__(self, own_part: Callable[[str, Digest], Part], peers: Givers, cluster: Members) -> None:
         self._own_part = own_part
@@ -122,10 +117,10 @@ class HerdWatch:
         self._seen: dict[str, Any] = {}
 
     async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
-        """The herd of an object: its nodes by name, each with the one that gives to it (`giver`; "" is the registry).
+        """The nodes of a blob's rollout by name, each with its uploader (the key `giver`; "" is the registry).
 
-        `in_pieces` names those that give it pieces now. `answers` tells whether a node spoke for itself; else nothing
-        but its giver is known. `unasked` counts those for whom there was no time.
+        `in_pieces` names the members that send it pieces now. If `answers` is false, only the node's uploader is known.
+        `unasked` counts the nodes for which there was no time.
         """
         async with self._turn:
             loop = asyncio.get_running_loop()
@@ -137,7 +132,7 @@ class HerdWatch:
             return self._seen
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
-        """Who gave an object's bytes, as its `relays` say and those that they name; and whether each of them said."""
+        """The origins of a blob according to its `relays` and the relays that they name, and whether all answered."""
         path = _path(registry, digest)
         givers, asked, all_said = set[str](), {self._me.name}, True
         for _ in range(ROUNDS_MAX):
@@ -152,7 +147,7 @@ class HerdWatch:
         return givers, all_said and relays <= asked
 
     async def part_of(self, name: str, registry: str, digest: Digest) -> Part | None:
-        """How one member takes part; None when it does not say, which is not held against the path to it."""
+        """One member's part; None if it does not answer, which does not affect its health."""
         return await self._ask(name, _path(registry, digest), anyway=True)
 
     async def _look(self, registry: str, digest: Digest) -> dict[str, Any]:
@@ -190,7 +185,7 @@ class HerdWatch:
             return None
 
     def _nodes(self, parts: dict[str, Part | None]) -> dict[str, dict[str, Any]]:
-        """Those that take the object or give it, and those to whom they say that they give it."""
+        """The nodes that download or upload the blob, and the readers and uploaders that they name."""
         nodes = {
             name: self._node(name, part, part.giver)
             for name, part in parts.items()
@@ -199,16 +194,16 @@ class HerdWatch:
         for name, part in parts.items():
             for reader in part.readers if part is not None else ():
                 nodes.setdefault(reader, self._node(reader, parts.get(reader), name))
-        for giver in [each["giver"] for each in nodes.values() if each["giver"]]:
-            nodes.setdefault(giver, self._node(giver, parts.get(giver), ""))
+        for uploader in [each["giver"] for each in nodes.values() if each["giver"]]:
+            nodes.setdefault(uploader, self._node(uploader, parts.get(uploader), ""))
         return nodes
 
-    def _node(self, name: str, part: Part | None, giver: str) -> dict[str, Any]:
+    def _node(self, name: str, part: Part | None, uploader: str) -> dict[str, Any]:
         member = self._me if name == self._me.name else self._cluster.member(name)
         return {
             "name": name,
             "zone": member.zone if member else "",
-            "giver": giver,
+            "giver": uploader,
             "answers": part is not None,
             "taking": part is not None and part.taking,
             "held": part is not None and part.held,
@@ -222,7 +217,7 @@ def _path(registry: str, digest: Digest) -> str:
 
 
 def _named(parts: Iterable[Part | None]) -> Iterable[str]:
-    """Whom these name, as far as that is somebody."""
+    """The members that these parts name."""
     for part in parts:
         if part is not None:
             yield from filter(None, (part.giver, *part.readers, *part.leaders, *part.in_pieces))

@@ -1,18 +1,19 @@
-"""How a member asks another one for a piece, and what the answer says beside the bytes.
+"""The wire format of a request for a piece, and of its response.
 
     GET /-/pieces?w=registry.test/lib/app@sha256:...,1073741824,12,ffe3,12-524288
 
-names up to `OBJECTS_MAX` objects, the one that is needed most in front: the object's size, the first piece that is
-lacked, the bits of those that are wanted (`mirror.swarm.pieces.Wanted`), and how many bytes are there of begun ones.
-A `!` after these makes the first piece urgent. With `offers=1` the member would give pieces itself now.
-It is a GET with all in its path, as the MAC covers that. The answer is that to a GET of a part of one of the blobs; its
-`Skvaller-Piece` is the number of the object in the question. Or it is empty:
+names up to `OBJECTS_MAX` blobs, the most needed first. Each has its size, the first missing piece, the bits of the
+wanted pieces (`mirror.swarm.pieces.Wanted`), and the offsets at which pieces broke off. A `!` after these makes the
+first piece urgent. `offers=1` says that the downloader has a free upload slot. All of it is in the URL, which the MAC
+covers.
 
-- 404: nothing for you yet;
-- 503: full;
-- 410: I take part in none of these, or cannot give it; ask for the blob as ever.
+The response is a 206 with a range of one blob, whose index in the request is in `Skvaller-Piece`. Or it is empty:
 
-Each answer names others that take part, in `Skvaller-Alternatives`.
+- 404: the uploader has none of these pieces yet;
+- 503: it is full;
+- 410, or any other status: it cannot serve pieces of these blobs, so ask for a stream.
+
+Each response names other members that take part, in `Skvaller-Alternatives`.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _WANTED = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class WantedObject:
-    """An object, how large it is, and what is wanted of it."""
+    """A blob, its size, and the pieces that are wanted."""
 
     repository: Repository
     digest: Digest
@@ -53,21 +54,21 @@ class WantedObject:
 
 
 def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
-    """The path of the request; whether the one who asks would give pieces now."""
+    """The path and query of the request."""
     wanted = "&".join("w=" + quote(_write(each), safe="/@:,-!") for each in objects)
     return f"{PATH}?{wanted}{OFFERS if offers else ''}"
 
 
 def offers_pieces(query: bytes) -> bool:
-    """Whether the one who asks would give pieces now."""
+    """Whether the downloader has a free upload slot."""
     return query.endswith(OFFERS.encode())
 
 
 def read_question(query: bytes) -> list[WantedObject]:
-    """What one asks for. Raises ValueError."""
+    """Parse a request. Raises `ValueError`."""
     texts = [value for name, value in parse_qsl(query.decode("latin-1")) if name == "w"]
     if not 0 < len(texts) <= OBJECTS_MAX:
-        raise ValueError("not as many objects as may be asked for")
+        raise ValueError("the request names no blob, or too many")
     return [_read(text) for text in texts]
 
 
@@ -80,16 +81,16 @@ def _write(each: WantedObject) -> str:
 def _read(text: str) -> WantedObject:
     match = _WANTED.fullmatch(text)
     if match is None:
-        raise ValueError("it cannot be read")
+        raise ValueError("the request is malformed")
     size, first, bits = int(match[3]), int(match[4]), int(match[5], 16)
     each = piece_bytes(size)
     if not 0 < size <= OBJECT_BYTES_MAX or bits >> WINDOW_PIECES or first + bits.bit_length() > -(-size // each):
-        raise ValueError("it wants more than there is")
+        raise ValueError("a wanted piece is beyond the blob or the window")
     begun = {}
     for pair in filter(None, match[6].split(",")):
         piece, _, have = pair.partition("-")
         if not int(have) < min(each, size - int(piece) * each):
-            raise ValueError("it has more of a piece than there is")
+            raise ValueError("an offset is beyond its piece")
         begun[int(piece)] = int(have)
     registry, _, name = match[1].partition("/")
     wanted = Wanted(first, bits, begun, bool(match[7]))

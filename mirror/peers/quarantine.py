@@ -41,11 +41,10 @@ COMMIT_S: Final = 0.5
 """How long a runtime may take to commit before another request for the object is taken for a retry. Too short costs a
 needless hash; too long lets a quick retry get the same bytes again."""
 SUSPECT_S: Final = 600.0
-"""How long a delivery that was not committed is remembered, and its givers are suspect."""
+"""How long a delivery that was not committed is remembered, and its origins are suspect."""
 BLAME_S: Final = 300.0
 LISTS_MAX: Final = 64
-"""Of how many answers for one digest the givers are followed while they grow; of the oldest they are kept as they were.
-"""
+"""For how many responses of one digest the lists of origins are followed as they grow. Older ones are merged."""
 DIGESTS_MAX: Final = 3
 """How many wrong digests make a bad member: one may be a bad sector, three are a bad disk."""
 CASES_MAX: Final = 1024
@@ -55,11 +54,11 @@ log = logging.getLogger("mirror.suspicion")
 
 
 Lists: TypeAlias = tuple[list[str], list[str]]
-"""Givers and relays."""
+"""Origins and relays."""
 
 
 class Given(NamedTuple):
-    """Who gave an object, and who passed it on."""
+    """The origins of a blob, and its relays."""
 
     givers: frozenset[str] = frozenset()
     relays: frozenset[str] = frozenset()
@@ -93,8 +92,7 @@ class _Case:
     """The last delivery of one digest, and the suspects of earlier ones.
 
     `lists` has the origins and relays of each response, and may grow after it has ended: other nodes may still
-    read the transfer. `relays` passed on the suspects' bytes, and those in `to_ask` have not been asked for their
-    origins yet. The `cleared` holders were audited and have the right bytes.
+    read the transfer. `relays` passed on the suspects' bytes. The `cleared` holders were audited and are correct.
 
     A delivery is complete when the `whole` blob was requested, its end was sent, and the last response has ended: a
     runtime that downloads ranges in parallel may get the end first.
@@ -110,7 +108,7 @@ class _Case:
     suspects: set[str] = field(default_factory=set)
     cleared: set[str] = field(default_factory=set)
     relays: set[str] = field(default_factory=set)
-    to_ask: set[str] = field(default_factory=set)
+    relays_asked: bool = False
 
     def begin(self) -> None:
         """Another delivery begins."""
@@ -120,7 +118,7 @@ class _Case:
         self.verified = True
 
     def given(self) -> Given:
-        """Who gave the last delivery, and who passed it on."""
+        """The origins and relays of the last delivery."""
         givers = chain.from_iterable(givers for givers, _ in self.lists)
         return Given(frozenset(givers), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
 
@@ -129,12 +127,11 @@ class _Case:
         self.in_doubt = True
         self.suspects |= given.givers - self.cleared
         self.relays |= given.relays
-        if given.relays:
-            self.to_ask = set(self.relays)
+        self.relays_asked &= not given.relays
 
 
 class Quarantine:
-    """What this node knows of wrong bytes. `answering_since` tells since when the runtime answers; None: it is away."""
+    """What this node knows of wrong bytes. `answering_since` is when the runtime came up; None while it is down."""
 
     def __init__(
         self, clock: Callable[[], float], answering_since: Callable[[], float | None], observer: QuarantineObserver
@@ -147,7 +144,7 @@ class Quarantine:
 
     def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
         """A response to the runtime starts: the whole blob, or a `partial` range. The lists may grow afterwards."""
-        case = self._known(digest) or self._new(digest)
+        case = self._case(digest, keep=True)
         case.whole |= not partial
         if not any(each[0] is lists[0] for each in case.lists):
             case.lists.append(lists)
@@ -156,23 +153,22 @@ class Quarantine:
             case.lists[:2] = [([*{*oldest[0], *second[0]}], [*{*oldest[1], *second[1]}])]
 
     def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool, partial: bool = False) -> None:
-        """The runtime was given an object, or a part of it. A part adds to what was given before."""
+        """A response to the runtime has ended. A range adds to the earlier responses."""
         self.gives(digest, lists, partial=partial)
         case = self._cases[digest]
         case.verified &= verified
         if (to_end and case.whole) or case.delivered_at is not None:
             case.delivered_at = self._clock()
-        if case.committed:  # it was told before this
+        if case.committed:  # the store reported it before the response ended
             self.committed(digest)
 
     def doubted(self, digest: Digest, *, from_start: bool) -> bool:
         """The runtime requests a blob that the store lacks. Returns whether to hash it."""
-        case = self._known(digest)
-        if case is None:
-            return False
+        case = self._case(digest)
         if case.delivered_at is not None and case.delivered_at > self._clock() - COMMIT_S:
             return case.in_doubt  # it may be committed yet
-        uncommitted = case.delivered_at is not None and self._answered_at(case.delivered_at)
+        up_since = self._answering_since()  # a runtime that was down could not commit
+        uncommitted = case.delivered_at is not None and up_since is not None and up_since <= case.delivered_at
         if uncommitted and not case.verified:
             given = case.given()
             case.suspect(given)
@@ -187,35 +183,29 @@ class Quarantine:
         return case.in_doubt
 
     def given(self, digest: Digest) -> Given:
-        """Who gave this node what may be wrong, as far as it knows: those to blame, the suspects, or all."""
+        """The origins that this node reports as a relay: the blamed ones, or else the suspects, or else all."""
         if to_blame := frozenset(name for name in list(self._blamed) if digest in self._still_blamed(name)):
             return Given(to_blame)
-        case = self._known(digest)
-        if case is None:
-            return Given()
+        case = self._case(digest)
         return Given(frozenset(case.suspects), frozenset(case.relays)) if case.suspects else case.given()
 
     def to_ask(self, digest: Digest) -> set[str]:
-        """The relays of what is in doubt that are to be asked who gave it; each is named once."""
-        case = self._known(digest)
-        if case is None:
-            return set()
-        relays, case.to_ask = case.to_ask, set()
-        return relays
+        """The relays to ask for the origins of a blob in doubt. They are returned once for each failed delivery."""
+        case = self._case(digest)
+        were_asked, case.relays_asked = case.relays_asked, True
+        return set() if were_asked else set(case.relays)
 
     def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool = True) -> None:
         """The relays named these origins. `all_said` is ignored: an audit decides who is to blame."""
-        case = self._known(digest)
-        if case is not None:
-            case.suspects |= set(givers) - case.cleared
+        case = self._case(digest)
+        case.suspects |= set(givers) - case.cleared
 
     def clear(self, digest: Digest, name: str) -> None:
         """A suspect's copy has the right hash."""
         log.info("the copy of %s on %s is correct", digest, name)
-        case = self._known(digest)
-        if case is not None:
-            case.suspects.discard(name)
-            case.cleared.add(name)
+        case = self._case(digest)
+        case.suspects.discard(name)
+        case.cleared.add(name)
 
     def heard(self, event: StoreEvent) -> None:
         """Something happened in the runtime's store."""
@@ -223,14 +213,12 @@ class Quarantine:
             return  # a listing may have 100,000 objects
         if isinstance(event, ContentAdded):
             self.committed(event.digest)
-        elif isinstance(event, ContentRemoved):  # what became of it says nothing of who gives it next
+        elif isinstance(event, ContentRemoved):  # its next delivery has other origins
             self._cases.pop(event.digest, None)
 
     def committed(self, digest: Digest) -> None:
         """The runtime's store has the blob, so its last delivery was correct."""
-        case = self._known(digest)
-        if case is None:
-            return
+        case = self._case(digest)
         if case.delivered_at is None:
             case.committed = True
         else:
@@ -240,7 +228,7 @@ class Quarantine:
         """Bytes from these origins have the wrong hash. With several origins, or relays, all are only suspects."""
         names, given = sorted(set(givers)), Given(frozenset(givers), frozenset(relays))
         if len(names) > 1 or given.relays:
-            case = self._known(digest) or self._new(digest)
+            case = self._case(digest, keep=True)
             case.cleared.clear()
             case.suspect(given)
         elif names and digest not in self._still_blamed(names[0]):
@@ -254,19 +242,17 @@ class Quarantine:
             self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
 
     def blames_upstream(self, digest: Digest) -> bool:
-        """Whether wrong bytes of an object came from upstream."""
+        """Whether the registry sent wrong bytes for a blob."""
         return not self._may("upstream", digest)
 
     def trusted(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
         """The holders that are neither suspect nor to blame for the digest."""
-        case = self._known(digest)
-        suspects = case.suspects if case else set[str]()
+        suspects = self._case(digest).suspects
         return [each for each in holders if each.target.name not in suspects and self._may(each.target.name, digest)]
 
     def suspects(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
         """The holders that are suspect for the digest, but not blamed."""
-        case = self._known(digest)
-        suspects = case.suspects if case else set[str]()
+        suspects = self._case(digest).suspects
         return [each for each in holders if each.target.name in suspects and self._may(each.target.name, digest)]
 
     def _may(self, name: str, digest: Digest) -> bool:
@@ -280,18 +266,14 @@ class Quarantine:
             self._blamed[name] = blamed
         return blamed
 
-    def _answered_at(self, delivered_at: float) -> bool:
-        """Whether the runtime has been there since, to commit."""
-        since = self._answering_since()
-        return since is not None and since <= delivered_at
-
-    def _known(self, digest: Digest) -> _Case | None:
-        while self._cases and next(iter(self._cases.values())).begun_at <= self._clock() - SUSPECT_S:
+    def _case(self, digest: Digest, *, keep: bool = False) -> _Case:
+        """The digest's case. If there is none, an empty one, which is remembered only with `keep`."""
+        now = self._clock()
+        while self._cases and next(iter(self._cases.values())).begun_at <= now - SUSPECT_S:
             self._cases.popitem(last=False)
-        return self._cases.get(digest)
-
-    def _new(self, digest: Digest) -> _Case:
-        if len(self._cases) >= CASES_MAX:
-            self._cases.popitem(last=False)
-        case = self._cases[digest] = _Case(self._clock())
+        case = self._cases.get(digest) or _Case(now)
+        if keep:
+            self._cases[digest] = case
+            if len(self._cases) > CASES_MAX:
+                self._cases.popitem(last=False)
         return case

@@ -1,32 +1,27 @@
-"""Upload slots: how many blobs a node gives to its peers at the same time. Pure-ASGI middleware of the peer face.
+"""Upload slots: how many blobs a node serves to its peers at a time. ASGI middleware of the peer listener.
 
-Beyond that many, each further upload would only slow the others down. The peer is told so at once (503), with the names
-of others to ask: first those that this node gives the same blob to, since they can pass it on while it comes. So a herd
-forms a chain, in which each node sends a blob once, and whoever joins is sent on to its end; where that would be too
-long, a tree, in which each sends it twice. The slots of a node for all its blobs together spread them over all nodes.
+More uploads would only slow each other down. So a full node answers 503 at once, and names other nodes to ask: first
+those that read the same blob from it, because they can forward it while it arrives. The nodes thus form a chain, in
+which each sends the blob once. In a large zone they form a tree, in which each sends it twice, unless they exchange
+pieces (`mirror.swarm`). The status is never 429, which runtimes retry at once.
 
-The first reader of a blob that this node is still downloading takes no slot. It mostly waits, it gets the bytes no
-faster than they arrive here, and refusing it would cost a second copy from the registry.
-
-A node of which each reader gets all that there is has one slot more every few seconds; for the same blob only when it
-has that from no other node. Further down a reader more would get nothing that it does not get below, and when the node
-gets more itself, all its readers would share that. Who has waited gets a slot beyond that too: nobody starves because
-others are slow. Whoever this node itself has the blob from gets a 404 at once, before it waits for what it would have
-to give itself. A 429 is never given: runtimes repeat it at once. Manifests are small and need no slot.
-
-In a large zone pieces (`mirror.swarm`) take the place of the tree. The tree is left for members that know no pieces, as
-those of 0.1.0, and for layers that are too small for pieces or too large for the spool. `CHILDREN_MAX` can go when
-there are none of these; chains need all the rest.
+- Manifests are small and need no slot.
+- The first reader of a blob that this node is still downloading needs none. It mostly waits, and refusing it would cost
+  a second copy from the registry.
+- A reader that has waited gets an extra slot, so that slow readers cannot starve it.
+- A node that this one gets the blob from receives a 404 at once. It would wait for its own bytes.
 """
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, Protocol
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import Response
 
 from mirror.errors import Code, error_body
 from mirror.oci import Digest, InvalidDigestError
@@ -41,7 +36,6 @@ from mirror.peers.headers import (
     read_member,
     write_names,
 )
-from mirror.server.asgi_extensions import SPLICE
 from mirror.server.request_limits import RefusalObserver
 
 if TYPE_CHECKING:
@@ -50,33 +44,24 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 CHILDREN_MAX: Final = 2
-"""How many peers are given the same blob at a time. More make the tree flatter and each upload slower: with `k`
-children a large herd takes about `k` times as long as one upload."""
-CHAIN_MAX: Final = 32
-"""In a zone of so many nodes it is one. In a longer chain each node that fails or is slow delays too many others."""
-WAIT_S: Final = 3.0
-"""Who has waited so long may have one slot more than others, after twice that two, and so on. Shorter waits make the
-slots mean less in a slow network; longer ones bring its nodes nearer to the time when they go upstream on their own."""
-RAISE_S: Final = 3.0
-"""So long after the last newcomer it is known how much the readers get beside each other."""
-ANSWERS_MAX: Final = 64
-"""More than this, or than there are slots, are not given at a time, however long the wait and in however many parts."""
-FORWARDS_MAX: Final = 256
-"""How many blobs that are still being downloaded have a reader without a slot. A runtime downloads three layers of each
-image at a time."""
+"""The readers of one blob in a tree. With `k` of them, a large rollout takes about `k` times as long as one upload."""
 FAR_CHILDREN_MAX: Final = 1
-"""How many of them may be in other zones: the nodes of this one have no other source."""
-
+"""How many of them may be in other zones: the nodes of this zone have no other source."""
+CHAIN_MAX: Final = 32
+"""The largest zone that forms a chain. In a longer one, a node that fails or is slow delays too many others."""
+WAIT_S: Final = 3.0
+"""A reader earns one extra slot each time it has waited this long. A lower value weakens the limit in a slow network,
+and a higher one brings readers closer to their fallback to the registry."""
 WAITED_DIGITS_MAX: Final = 4
-"""Nobody waits for hours; what is longer is nonsense."""
-
-_READER: Final = READER_HEADER.lower().encode()
-_WAITED: Final = WAITED_HEADER.lower().encode()
-_SOURCE: Final = SOURCE_HEADER.lower().encode()
+"""No reader waits for hours, so a longer number is ignored."""
+ANSWERS_MAX: Final = 64
+"""The limit on open responses, unless there are more slots. It applies to extra slots and parallel ranges too."""
+FORWARDS_MAX: Final = 256
+"""How many unfinished blobs have a reader without a slot. A runtime downloads three layers of each image at a time."""
 
 
 class SlotsObserver(RefusalObserver, Protocol):
-    """Is told how busy the node is, for metrics."""
+    """Receives the node's load, for metrics."""
 
     def uploading(self, uploads: int) -> None:
         """So many slots are taken now."""
@@ -85,16 +70,16 @@ class SlotsObserver(RefusalObserver, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What a node knows of others."""
+    """What the slots need to know about this node and its peers."""
 
     alternatives: Callable[[Digest], Sequence[str]]
-    """The names of the other members that have a digest, best first."""
+    """The other holders of a blob, best first."""
     lineage: Callable[[Digest], Collection[str]]
-    """Those through whom this node gets it at the moment."""
+    """The members through which this node is downloading a blob."""
     near: Callable[[str], bool]
     """Whether a member is in this node's zone."""
     slow: Callable[[], bool]
-    """Whether this node was found too slow of late: newcomers are sent to others, if there are any, and come back."""
+    """Whether a reader recently found this node too slow. New readers then try other nodes first."""
     chains: Callable[[], bool] = lambda: False
     """See `goes_in_chains`."""
     holds: Callable[[Digest], bool] = lambda _digest: True
@@ -102,7 +87,7 @@ class Surroundings:
 
 
 class UploadSlots:
-    """Gives `slots` uploads way at a time, and tells in each answer how many there are."""
+    """Admits `slots` uploads at a time, and reports the load in each response."""
 
     def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: Surroundings) -> None:
         self._app = app
@@ -110,181 +95,136 @@ class UploadSlots:
         self._slots = slots
         self._surroundings = surroundings
         self._rng = random.Random()  # noqa: S311 - spreads load
-        self._answers: list[Callable[[], bool]] = []  # whether each reader keeps up
-        self._admitted_at = float("-inf")
-        self._children: dict[Digest, list[str]] = {}
-        self._forwards: set[Digest] = set()  # one reader of each takes no slot
-        self._sent_on: dict[Digest, dict[str, None]] = {}  # who was sent to others, in this order
-        self._only: dict[Digest, str] = {}  # who was the only reader when it came, and keeps no copy for others
+        self._blobs: dict[Digest, _Blob] = {}
 
     @property
     def load(self) -> Load:
         """How many slots are taken."""
-        return Load(self._uploads(), self._slots)
+        return Load(sum(blob.slots for blob in self._blobs.values()), self._slots)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on when it needs no slot or gets one, else answer 503."""
-        digest, load = _blob(scope), self.load
-        if digest is None:
-            await self._app(scope, receive, _telling(load, send))
-            return
-        child, beyond = _child(scope), int(_waited_s(scope) / WAIT_S)
-        children = self._children.get(digest, [])
-        lineage = self._surroundings.lineage(digest)
-        if child in lineage:
-            await _refuse(send, Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it", load)
-            return
-        others = self._others(digest, child, children)
-        further = child != "" and child in children  # a part, of a blob that it is given already
-        spare = self._has_room()
-        forwards = not children and len(self._forwards) < FORWARDS_MAX and not self._surroundings.holds(digest)
-        full = not further and load.uploads >= self._slots + beyond and not spare
-        full |= len(self._answers) - len(self._forwards) >= max(ANSWERS_MAX, self._slots)
-        spared = not beyond and others and self._surroundings.slow()
-        if (full and not forwards) or spared or self._enough(digest, child, beyond, spare=spare and not lineage):
-            self._observer.refused("slots")
-            if children and child:
-                self._note_sent_on(digest, child)
-            await _refuse(send, Code.UNAVAILABLE, "all upload slots are taken", load, others)
-            return
-        keeps_up = scope.get("extensions", {}).get(SPLICE, {}).get("keeps_up", _unknown)
-        self._answers.append(keeps_up)
-        self._admitted_at = asyncio.get_running_loop().time()
-        self._children.setdefault(digest, []).append(child)
-        if forwards:
-            self._forwards.add(digest)
-        self._observer.uploading(self._uploads())
-        try:
-            if not children:
-                send = self._telling_only(digest, child, send)
-            elif self._only.get(digest) == child and b"range" not in dict(scope["headers"]):
-                del self._only[digest]  # it begins again, with a copy for others (`mirror.transfers.straight`)
-            await self._app(scope, receive, _telling(load, send))
-        finally:
-            self._answers.remove(keeps_up)
-            self._children[digest].remove(child)
-            if not self._children[digest]:
-                del self._children[digest]
-                self._forwards.discard(digest)
-                self._only.pop(digest, None)
-                self._sent_on.pop(digest, None)
-            self._observer.uploading(self._uploads())
+        """Pass the request on if it needs no slot or gets one, and refuse it otherwise."""
+        digest, load = requested_blob(scope), self.load
 
-    def _uploads(self) -> int:
-        """How many slots are taken: one for each blob and member that has it, in however many parts."""
-        readers = sum(len({*children} - {""}) + children.count("") for children in self._children.values())
-        return readers - len(self._forwards)
-
-    def _has_room(self) -> bool:
-        """Whether each reader still gets all that there is to give, some time after the last newcomer.
-
-        Under TLS that is not known, and there is never room beyond the slots.
-        """
-        since_s = asyncio.get_running_loop().time() - self._admitted_at
-        return since_s >= RAISE_S and all(keeps_up() for keeps_up in self._answers)
-
-    def _enough(self, digest: Digest, child: str, beyond: int, *, spare: bool) -> bool:
-        """Whether a blob has as many readers as it may. Who is one already may have further parts of it."""
-        near, members = self._surroundings.near, set(self._children.get(digest, ()))
-        if child in members:
-            return False
-        alike = {each for each in members if near(each) == near(child)}
-        if not near(child) and len(alike) >= FAR_CHILDREN_MAX:
-            return True
-        if self._surroundings.chains():
-            # Who comes back got nothing from the only reader, which is too far ahead, and begins the chain.
-            came_back = child in self._sent_on.get(digest, ())
-            return len(alike - {self._only.get(digest) if came_back else None}) > beyond and not spare
-        return len(members) >= CHILDREN_MAX + beyond and not spare
-
-    def _others(self, digest: Digest, child: str, children: Sequence[str]) -> list[str]:
-        """Whom to ask instead: the children of this node in random order, so that their trees grow alike."""
-        named = [name for name in dict.fromkeys(children) if name not in ("", child)]
-        self._rng.shuffle(named)
-        named.sort(key=lambda name: name == self._only.get(digest))
-        if named and self._surroundings.chains() and (last := self._last_before(digest, child)):
-            named = [last, *(name for name in named if name != last)]
-        return [
-            *named,
-            *(name for name in self._surroundings.alternatives(digest) if name != child and name not in named),
-        ]
-
-    def _last_before(self, digest: Digest, child: str) -> str | None:
-        """Who was sent on last before this one, and is at the end of the chain or on its way there.
-
-        Whoever comes again is sent to the same: two that wait for each other would get nothing.
-        """
-        near = self._surroundings.near
-        before = takewhile(lambda name: name != child, self._sent_on.get(digest, ()))
-        return next(iter(deque((name for name in before if near(name) == near(child)), maxlen=1)), None)
-
-    def _note_sent_on(self, digest: Digest, child: str) -> None:
-        sent_on = self._sent_on.setdefault(digest, {})
-        sent_on.setdefault(child)
-        if len(sent_on) > CHAIN_MAX:
-            del sent_on[next(iter(sent_on))]
-
-    def _telling_only(self, digest: Digest, child: str, send: Send) -> Send:
-        """Tell the only reader of a blob that it is, when the blob is whole: what is in flight others want as well."""
-
-        async def send_to_only(message: Message) -> None:
-            if message["type"] == "http.response.start" and (_SOURCE, b"store") in message.get("headers", ()):
-                self._only[digest] = child
-                message["headers"] = [*message["headers"], (ONLY_READER_HEADER.lower().encode(), b"1")]
+        async def send_with_load(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), load.header]
             await send(message)
 
-        return send_to_only
+        if digest is None:
+            await self._app(scope, receive, send_with_load)
+        else:
+            await self._admit(digest, scope, receive, send_with_load)
+
+    async def _admit(self, digest: Digest, scope: Scope, receive: Receive, send: Send) -> None:
+        around, headers = self._surroundings, Headers(scope=scope)
+        reader, waited = read_member(headers.get(READER_HEADER)), headers.get(WAITED_HEADER, "")
+        extra = int(int(waited) / WAIT_S) if waited.isdecimal() and len(waited) <= WAITED_DIGITS_MAX else 0
+        forwards = sum(each.is_forwarded for each in self._blobs.values())
+        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not around.holds(digest))
+        others = self._others(digest, blob, reader)
+        prefers_others = others and not extra and around.slow()
+        if reader in around.lineage(digest):
+            await _refusal(Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it")(scope, receive, send)
+        elif prefers_others or not self._has_slot(blob, reader, extra) or self._has_enough(blob, reader, extra):
+            self._observer.refused("slots")
+            if reader and reader not in blob.redirected:
+                blob.redirected.append(reader)
+            names = {ALTERNATIVES_HEADER: write_names(others[:ALTERNATIVES_MAX])}
+            await _refusal(Code.UNAVAILABLE, "all upload slots are taken", names)(scope, receive, send)
+        else:
+            if not blob.readers:
+                send = _marking_only_reader(blob, reader, send)
+            elif blob.only_reader == reader and "range" not in headers:
+                blob.only_reader = None  # it starts again, and keeps a copy for others (`mirror.transfers.relay`)
+            self._blobs[digest] = blob
+            blob.readers.append(reader)
+            self._observer.uploading(self.load.uploads)
+            try:
+                await self._app(scope, receive, send)
+            finally:
+                blob.readers.remove(reader)
+                if not blob.readers:
+                    del self._blobs[digest]
+                self._observer.uploading(self.load.uploads)
+
+    def _has_slot(self, blob: _Blob, reader: str, extra: int) -> bool:
+        if blob.is_forwarded and not blob.readers:
+            return True
+        if sum(len(each.readers) - each.is_forwarded for each in self._blobs.values()) >= max(ANSWERS_MAX, self._slots):
+            return False
+        return (reader != "" and reader in blob.readers) or self.load.uploads < self._slots + extra
+
+    def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
+        """Whether a blob has as many readers as it may. A member that reads it already may open further ranges."""
+        near, readers = self._surroundings.near, set(blob.readers)
+        if reader in readers:
+            return False
+        alike = {each for each in readers if near(each) == near(reader)}
+        if not near(reader) and len(alike) >= FAR_CHILDREN_MAX:
+            return True
+        if self._surroundings.chains():
+            # A follower that retries was too far behind the only reader, so it starts a new chain.
+            return len(alike - {blob.only_reader if reader in blob.redirected else None}) > extra
+        return len(readers) >= CHILDREN_MAX + extra
+
+    def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
+        """The nodes to ask instead, best first. Readers come in random order, so that their subtrees grow evenly."""
+        around = self._surroundings
+        readers = list(dict.fromkeys(blob.readers))
+        self._rng.shuffle(readers)
+        readers.sort(key=lambda name: name == blob.only_reader)
+        # The node that was redirected just before this one is at the end of the chain, or on its way there. A retry
+        # gets the same name, because two nodes that wait for each other would get nothing.
+        before = takewhile(lambda name: name != reader, blob.redirected if around.chains() else ())
+        end = [name for name in before if around.near(name) == around.near(reader)][-1:]
+        names = dict.fromkeys((*end, *readers, *around.alternatives(digest)))
+        return [name for name in names if name not in ("", reader)]
+
+
+@dataclass(slots=True)
+class _Blob:
+    """The uploads of one blob."""
+
+    is_forwarded: bool
+    """This node was still downloading it, so one reader takes no slot."""
+    readers: list[str] = field(default_factory=list)
+    """One name for each open response; "" if the request had none."""
+    redirected: deque[str] = field(default_factory=lambda: deque(maxlen=CHAIN_MAX))
+    only_reader: str | None = None
+    """The member that was told that it reads alone. It keeps no copy for others."""
+
+    @property
+    def slots(self) -> int:
+        """One for each member, however many ranges it reads."""
+        return len({*self.readers} - {""}) + self.readers.count("") - self.is_forwarded
 
 
 def goes_in_chains(zone_size: int) -> bool:
-    """Whether blobs go from node to node in a chain, in a zone of so many."""
+    """Whether the nodes of a zone of this size pass blobs along a chain."""
     return zone_size <= CHAIN_MAX
 
 
-def _unknown() -> bool:
-    """Whether a reader keeps up of whom the server does not tell: as if it did not."""
-    return False
-
-
-def _blob(scope: Scope) -> Digest | None:
-    """The digest of the blob that is asked for; None for anything else (the registry says what is wrong with it)."""
+def requested_blob(scope: Scope) -> Digest | None:
+    """The digest in a GET of a blob. None for other requests, and for malformed ones, which the registry refuses."""
     before, _, last = scope.get("path", "").rpartition("/")
-    if scope.get("method") != "GET" or not before.endswith("/blobs"):
-        return None
     try:
-        return Digest.parse(last)
+        return Digest.parse(last) if scope.get("method") == "GET" and before.endswith("/blobs") else None
     except InvalidDigestError:
         return None
 
 
-def _child(scope: Scope) -> str:
-    """The name of the member that asks; "" when it does not say."""
-    return next((read_member(value.decode("latin-1")) for name, value in scope["headers"] if name == _READER), "")
+def _marking_only_reader(blob: _Blob, reader: str, send: Send) -> Send:
+    """Tell the first reader of a stored blob that it reads alone. Other nodes want an unfinished blob as well."""
 
-
-def _waited_s(scope: Scope) -> int:
-    """How long the member has waited, as it says; 0 when it does not say."""
-    told = next((value for name, value in scope["headers"] if name == _WAITED), b"")
-    return int(told) if told.isdigit() and len(told) <= WAITED_DIGITS_MAX else 0
-
-
-def _telling(load: Load, send: Send) -> Send:
-    async def send_with_load(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            message["headers"] = [*message.get("headers", ()), load.header]
+    async def send_marked(message: Message) -> None:
+        if message["type"] == "http.response.start" and Headers(scope=message).get(SOURCE_HEADER) == "store":
+            blob.only_reader = reader
+            MutableHeaders(scope=message)[ONLY_READER_HEADER] = "1"
         await send(message)
 
-    return send_with_load
+    return send_marked
 
 
-async def _refuse(send: Send, code: Code, why: str, load: Load, alternatives: Sequence[str] = ()) -> None:
-    body = error_body(code, why)
-    headers = [
-        (b"content-type", b"application/json"),
-        (b"content-length", str(len(body)).encode()),
-        load.header,
-    ]
-    if code is Code.UNAVAILABLE:
-        headers.append((ALTERNATIVES_HEADER.lower().encode(), write_names(alternatives[:ALTERNATIVES_MAX]).encode()))
-    await send({"type": "http.response.start", "status": code.status, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+def _refusal(code: Code, reason: str, headers: dict[str, str] | None = None) -> Response:
+    return Response(error_body(code, reason), code.status, headers, "application/json")

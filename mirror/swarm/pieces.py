@@ -1,4 +1,4 @@
-"""The pieces of one object on this node: which are here, which are coming, and how often each was given.
+"""The pieces of one blob on this node: which are here, which are arriving, and how often each was sent.
 
 Sets of pieces are integers, in which bit `n` stands for piece `n`: a set of a thousand costs as much as a short one.
 """
@@ -12,27 +12,26 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PIECES: Final = 256
-"""A large object has so many pieces, or half as many, or something between: fewer spread later, and more cost more."""
+"""A large blob has between half this many pieces and this many. Fewer spread later, and more cost more CPU."""
 PIECE_BYTES_MIN: Final = 2 * 1024 * 1024
-"""Only for objects up to 256 MiB, which would have too few pieces otherwise. A question and its answer cost as much CPU
-as half a megabyte of bytes."""
+"""Twice this for blobs above 256 MiB. A request and its response cost as much CPU as half a megabyte of content."""
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
 WINDOW_PIECES: Final = 64
-"""How far beyond the first piece that it lacks a node asks for others. It bounds what lies in the spool before the
-runtime reads it; below 0.1 of the object a roll-out takes longer."""
+"""How far beyond its first missing piece a node asks. This bounds what waits in the spool for the runtime. Below a
+tenth of the blob, a rollout takes longer."""
 
 
 def piece_bytes(size: int) -> int:
-    """How large the pieces of an object are: all members find the same power of two."""
+    """The size of a blob's pieces. It is part of the protocol: both sides compute it."""
     least = PIECE_BYTES_MIN if size <= PIECE_BYTES_MIN * PIECES // 2 else 2 * PIECE_BYTES_MIN
     return min(max(1 << (-(-size // PIECES) - 1).bit_length(), least), PIECE_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The pieces that a node lacks, that are not on their way, and that it has room for: bit `n` is `first + n`.
+    """The pieces that a node asks for: bit `n` is piece `first + n`.
 
-    `begun` has the bytes of those that broke off. The first one is `urgent` if the runtime has waited long for it.
+    `begun` has the offsets at which pieces broke off. The first piece is `urgent` if the runtime has waited long.
     """
 
     first: int
@@ -42,13 +41,17 @@ class Wanted:
 
     @property
     def had(self) -> int:
-        """The pieces that it has, or that are on their way to it."""
+        """The pieces that the node has or is downloading."""
         return ((1 << self.first + WINDOW_PIECES) - 1) & ~(self.bits << self.first)
+
+    def is_urgent(self, piece: int) -> bool:
+        """Whether this piece goes before all others."""
+        return self.urgent and piece == self.first
 
 
 @dataclass(eq=False, slots=True)
 class Arrival:
-    """A piece on its way here since `began_at`: it had `had` bytes then, and has `have` now."""
+    """A piece that has been arriving since `began_at`. It had `had` bytes then, and has `have` now."""
 
     size: int
     began_at: float
@@ -57,7 +60,7 @@ class Arrival:
 
 
 class Pieces:
-    """An object of `size` bytes; its last piece may be shorter than the others."""
+    """A blob of `size` bytes. Its last piece may be shorter than the others."""
 
     def __init__(self, size: int, each: int = 0) -> None:
         assert size > 0
@@ -70,16 +73,16 @@ class Pieces:
         self.coming: dict[int, Arrival] = {}
         self._all = (1 << self.count) - 1
         self._begun: dict[int, int] = {}
-        self._past = 0
+        self._skipped = 0
         self._stalled = -1, 0.0
-        self._given = [self._all]  # by how often
+        self._sent = [self._all]  # entry `n` has the pieces that were sent `n` times
 
     @classmethod
     def complete(cls, size: int, before: Pieces | None = None) -> Pieces:
-        """An object that is all here. What was given of it `before`, while it came, still counts."""
+        """A complete blob. It keeps the upload counts from `before`, when it was still arriving."""
         pieces = cls(size)
         if before is not None:
-            pieces._given = before._given  # noqa: SLF001 (of this class)
+            pieces._sent = before._sent  # noqa: SLF001 (of this class)
         pieces.here, pieces.first = pieces._all, pieces.count
         return pieces
 
@@ -92,32 +95,34 @@ class Pieces:
         """How many bytes a piece has."""
         return min(self.piece_bytes, self.size - piece * self.piece_bytes)
 
+    def positions(self, piece: int, offset: int) -> range:
+        """Where a piece lies in the blob, without its first `offset` bytes."""
+        return range(piece * self.piece_bytes + offset, min((piece + 1) * self.piece_bytes, self.size))
+
     def stalled_s(self, now: float) -> float:
-        """For how long the same piece has been the first that is lacked, as far as this was asked."""
+        """The time since the first call that found the same first missing piece."""
         if self._stalled[0] != self.first:
             self._stalled = self.first, now
         return now - self._stalled[1]
 
     def wanted(self, window: int = WINDOW_PIECES, *, urgent: bool = False) -> Wanted:
         """What to ask for, of the next `window` pieces."""
-        lacked = (self._all & ~self.here) >> self.first & ((1 << window) - 1)
-        for piece in self.coming:
-            if piece >= self.first:
-                lacked &= ~(1 << piece - self.first)
+        coming = sum(1 << piece for piece in self.coming)
+        lacked = (self._all & ~self.here & ~coming) >> self.first & ((1 << window) - 1)
         begun = {piece: self._begun[piece] for piece in self._begun if piece >= self.first}
         return Wanted(self.first, lacked, begun, urgent and bool(lacked & 1))
 
     def lacks(self, piece: int) -> bool:
-        """Whether a piece is neither here nor on its way."""
+        """Whether a piece is neither here nor arriving."""
         return not self.here >> piece & 1 and piece not in self.coming
 
     def begin(self, piece: int, arrival: Arrival) -> None:
-        """A piece comes now."""
+        """A piece starts to arrive."""
         assert self.lacks(piece)
         self.coming[piece] = arrival
 
     def end(self, piece: int) -> bool:
-        """Nothing more comes of a piece; whether it is whole. Else it is wanted again from the byte where it is."""
+        """A piece stops arriving. Returns whether it is complete; if not, its rest is wanted again."""
         arrival = self.coming.pop(piece)
         if arrival.have >= arrival.size:
             self.add(piece)
@@ -134,44 +139,44 @@ class Pieces:
         self.first += (missing & -missing).bit_length() - 1
 
     def skip(self, position: int) -> None:
-        """What lies before a byte has gone past this node: it is not wanted, and not to be had."""
+        """The bytes before `position` were relayed without a copy, so this node neither wants nor serves them."""
         piece, have = (self.count, 0) if position >= self.size else divmod(position, self.piece_bytes)
-        self._past |= (1 << piece + bool(have)) - 1
+        self._skipped |= (1 << piece + bool(have)) - 1
         self.here |= (1 << piece) - 1
         self.first = max(self.first, piece)
         self._begun = {piece: have} if have else {}
 
     def choose(self, wanted: Wanted, can_pass_on: int) -> tuple[int, int] | None:
-        """Which piece to give to one that wants these, and how often it was given: the least often, the first of them.
+        """The upload count and number of the piece to send: the urgent one, or else the first of the rarest.
 
-        An urgent one comes before all others. `can_pass_on` are pieces that are still coming and may be given as well.
+        `can_pass_on` has the arriving pieces that may be sent too.
         """
-        can = (self.here | can_pass_on) & ~self._past & (wanted.bits << wanted.first) & self._all
+        can = (self.here | can_pass_on) & ~self._skipped & (wanted.bits << wanted.first) & self._all
         if wanted.urgent and can >> wanted.first & 1:
             can = 1 << wanted.first
-        for times, given in enumerate(self._given if can else ()):
-            if least := can & given:
+        for times, sent in enumerate(self._sent if can else ()):
+            if least := can & sent:
                 return times, (least & -least).bit_length() - 1
         return None
 
     def gave(self, piece: int, times: int) -> None:
-        """A piece is given that was given so many times before."""
-        self._given[times] ^= 1 << piece
-        if times + 1 == len(self._given):
-            self._given.append(0)
-        self._given[times + 1] |= 1 << piece
+        """Count an upload of a piece that was sent `times` times before."""
+        self._sent[times] ^= 1 << piece
+        if times + 1 == len(self._sent):
+            self._sent.append(0)
+        self._sent[times + 1] |= 1 << piece
 
     def take_back(self, piece: int) -> None:
-        """One that was given did not arrive: it is as rare as before."""
-        times = next(times for times, given in enumerate(self._given) if given >> piece & 1)
+        """Undo the count of an upload that did not arrive."""
+        times = next(times for times, sent in enumerate(self._sent) if sent >> piece & 1)
         if times:
-            self._given[times] ^= 1 << piece
-            self._given[times - 1] |= 1 << piece
+            self._sent[times] ^= 1 << piece
+            self._sent[times - 1] |= 1 << piece
 
     def check(self) -> None:
-        """Assert what always holds."""
+        """Assert the invariants."""
         assert self.here & ~self._all == 0
         assert self.here & ((1 << self.first) - 1) == (1 << self.first) - 1
         assert self.whole or not self.here >> self.first & 1
-        assert not any(self.here >> piece & 1 for piece in (*self._begun, *self.coming) if piece not in self.coming)
-        assert sum(self._given) == self._all
+        assert not any(self.here >> piece & 1 for piece in self._begun if piece not in self.coming)
+        assert sum(self._sent) == self._all

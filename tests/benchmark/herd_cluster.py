@@ -33,7 +33,6 @@ from mirror.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
 from mirror.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
-from mirror.server.asgi_extensions import SPLICE
 from mirror.server.sendfile import STALL_S
 from mirror.transfers.single_flight import PENDING_S
 from tests.benchmark.herd_flows import Flow, FlowBody, Link, Network, Stock
@@ -158,12 +157,12 @@ class Wire:
         self._cluster.asked += 1
         exchange = Exchange(self._cluster.network, self._node, loop.create_future())
         scope = {
+            "type": "http",
             "method": method,
             "path": path.partition("?")[0],
             "headers": [(name.lower().encode(), value.encode()) for name, value in headers.items()],
             "range": headers.get("Range", "bytes=0-"),
             "exchange": exchange,
-            "extensions": {SPLICE: {"keeps_up": asked.link.keeps_up}},
         }
         await asyncio.sleep(ROUND_TRIP_S / 2)
         if asked.dead:
@@ -216,7 +215,7 @@ class Node:
         )
         self.upstream = Upstream(cluster.registry, self)
         self.pace = Pace(self._ahead, loop.time)
-        self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, self.pace)
+        self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, self.pace, out_of_reach=paths.is_dead)
         self.herd._rng = rng
         self.coordinator = Coordinator(cluster.alive, self.pace, loop.time)
         around = Surroundings(
@@ -306,8 +305,8 @@ class Node:
     # As a peer.
 
     def _holds(self, digest: Digest) -> bool:
-        stock = self.stocks.get(digest)
-        return stock is not None and stock.have >= stock.size
+        """Whether the store has committed it, which is later than its last byte."""
+        return (digest, self.name) in self.cluster.committed
 
     def _lineage(self, digest: Digest) -> tuple[str, ...]:
         stock = self.stocks.get(digest)
@@ -471,6 +470,7 @@ class Cluster:
         self.deaths: dict[str, float] = {}
         self.holders: dict[Digest, list[Holder]] = {}
         self.wanted: set[tuple[Digest, str]] = set()
+        self.committed: set[tuple[Digest, str]] = set()
         self.asked = 0
         self.broken = 0
         self._rosters: dict[str, tuple[float, Roster]] = {}
@@ -496,11 +496,13 @@ class Cluster:
         """A node has an object from the start."""
         self.nodes[name].stocks[digest] = Stock(self.size, self.size)
         self.wanted.add((digest, name))
+        self.committed.add((digest, name))
         self.holders.setdefault(digest, []).append(self.members[name])
 
     async def tell(self, digest: Digest, node: Node) -> None:
         """Gossip: this node holds it."""
         await asyncio.sleep(COMMIT_S)
+        self.committed.add((digest, node.name))
         self.holders.setdefault(digest, []).append(self.members[node.name])
 
 

@@ -24,9 +24,9 @@ from mirror.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S
 from mirror.peers.ranking import Search
 from mirror.server.sendfile import STALL_S
-from mirror.swarm.giving import Gift, Giver
+from mirror.swarm.downloading import DOWNLOADS_MAX, Contacts, Downloader, Pace
 from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.taking import TAKES, Contacts, Pace, Taker
+from mirror.swarm.uploading import Upload, Uploader
 from mirror.transfers.single_flight import PENDING_S
 from mirror.transfers.transfer import Bell
 from tests.benchmark.herd_cluster import ROUND_TRIP_S, Cluster, Node
@@ -153,8 +153,8 @@ class PieceNode(Node):
         self.came = 0.0
         self.began = Bell()
         self.usual = Pace()
-        self.takers: dict[str, Taker] = {}
-        self.giver: Giver[Digest] = Giver(self.pieces.get, self.usual, self._taker(link.zone).contacts)
+        self.takers: dict[str, Downloader] = {}
+        self.giver: Uploader[Digest] = Uploader(self.pieces.get, self.usual, self._taker(link.zone).contacts)
         self._arrivals: dict[tuple[Digest, int], Coming] = {}
         self._taking = 0
         self._asking: dict[str, float] = {}
@@ -162,9 +162,9 @@ class PieceNode(Node):
         self._origins: dict[tuple[Digest, int], str] = {}
         self._lost: dict[str, float] = {}
 
-    def _taker(self, zone: str) -> Taker:
+    def _taker(self, zone: str) -> Downloader:
         if zone not in self.takers:
-            self.takers[zone] = Taker(Contacts(self.name, self.rng))
+            self.takers[zone] = Downloader(Contacts(self.name, self.rng))
         return self.takers[zone]
 
     async def pull_image(self, digests: Sequence[Digest]) -> None:
@@ -209,7 +209,7 @@ class PieceNode(Node):
             return
         now = asyncio.get_running_loop().time()
         for zone, taker in self.takers.items():
-            while self._taking + len(self._asking) < TAKES:
+            while self._taking + len(self._asking) < DOWNLOADS_MAX:
                 if any(now - at < taker.late_s for at in self._asking.values()):
                     break
                 wanted = self._wanted(zone)
@@ -228,12 +228,12 @@ class PieceNode(Node):
         self._timer = None
         self.pump()
 
-    def _ask(self, whom: str, taker: Taker, wanted: list[tuple[Digest, Wanted]], now: float) -> None:
+    def _ask(self, whom: str, taker: Downloader, wanted: list[tuple[Digest, Wanted]], now: float) -> None:
         loop = asyncio.get_running_loop()
         asked = self.cluster.nodes[whom]
         wanted_bytes = self.pieces[wanted[0][0]].piece_bytes
         self.cluster.asked += 1
-        offers = self.giver.contacts.gives_more
+        offers = self.giver.contacts.has_free_slot
         question = f"{whom} {self.cluster.asked}"
         self._asking[question] = now
         loop.call_later(taker.late_s, self.pump)
@@ -260,11 +260,11 @@ class PieceNode(Node):
             taker.answered(loop.time() - self._asking.pop(question))
             self.cluster.answers[type(answer).__name__] += 1
             if self.dead:
-                if isinstance(answer, Gift):
+                if isinstance(answer, Upload):
                     asked.giver.end(answer, arrived=False)
                 return
             taker.contacts.hear(names)
-            if not isinstance(answer, Gift):
+            if not isinstance(answer, Upload):
                 taker.refused(loop.time(), self._taking, self.usual.seconds(wanted_bytes))
             elif (
                 answer.piece in self.pieces[answer.object].coming or self.pieces[answer.object].here >> answer.piece & 1
@@ -278,7 +278,7 @@ class PieceNode(Node):
 
         loop.call_later(ROUND_TRIP_S / 2, arrive)
 
-    def _take(self, giver: PieceNode, taker: Taker, gift: Gift[Digest]) -> None:
+    def _take(self, giver: PieceNode, taker: Downloader, gift: Upload[Digest]) -> None:
         loop, digest, piece = asyncio.get_running_loop(), gift.object, gift.piece
         pieces, key = self.pieces[digest], (digest, piece)
         coming = self._arrivals.get(key)
@@ -330,7 +330,7 @@ class PieceNode(Node):
 
         flow.over = Over(over)  # type: ignore[assignment]
 
-    def _lose(self, name: str, taker: Taker) -> None:
+    def _lose(self, name: str, taker: Downloader) -> None:
         taker.lost(name)
         self._lost[name] = asyncio.get_running_loop().time()
         origins = set(self._origins.values())

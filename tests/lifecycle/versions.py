@@ -14,13 +14,11 @@ import re
 import shutil
 import sys
 import zipfile
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from tests.integration.agents import ROOT
 from tests.lab.cache import FetchError, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BEFORE: Final = "1e8855fc270b8040612030a980540c61fc94aa7a"
 RELEASED: Final = "44c1c038a86b0ee2b470cf2525aa20005d29a7dd"
@@ -68,7 +66,13 @@ def eager(work: Path, piece_bytes: int | None = None) -> Path:
     """Today's code, whose agents always take pieces; of smaller layers as well if `piece_bytes` is given."""
     for package in ("gossip", "mirror"):
         shutil.copytree(ROOT / package, work / package, ignore=shutil.ignore_patterns("__pycache__"))
-    set_constant(work / "mirror/peers/piece_giver.py", "STREAMS_MAX", 0)
+    return make_eager(work, piece_bytes)
+
+
+def make_eager(work: Path, piece_bytes: int | None = None) -> Path:
+    """Change the code in `work` as `eager` describes. It may be that of any release that has pieces."""
+    [uploader] = filter(Path.exists, (work / f"mirror/peers/piece_{name}.py" for name in ("uploader", "giver")))
+    set_constant(uploader, "STREAMS_MAX", 0)
     set_constant(work / "mirror/peers/upload_slots.py", "CHAIN_MAX", 0)
     if piece_bytes is not None:
         set_constant(work / "mirror/transfers/single_flight.py", "PIECES_FROM_BYTES", 4 * piece_bytes)

@@ -8,20 +8,20 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.swarm.giving import GIVES, Full, Gift, Giver, Nothing
-from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.taking import (
+from mirror.swarm.downloading import (
     CONTACTS_MAX,
+    DOWNLOADS_MAX,
     OFFER_S,
     OVERDUE,
     PAUSE_S_MAX,
-    TAKES,
     URGENT_S,
     URGENT_S_MAX,
     Contacts,
+    Downloader,
     Pace,
-    Taker,
 )
+from mirror.swarm.pieces import Arrival, Pieces, Wanted
+from mirror.swarm.uploading import UPLOADS_MAX, Full, Nothing, Upload, Uploader
 
 SEEDS = range(20)
 PIECE_BYTES = 100
@@ -65,7 +65,7 @@ def test_what_is_wanted_is_neither_here_nor_on_its_way_and_begins_with_the_first
         assert asked.isdisjoint(pieces.coming)
         assert not any(pieces.here >> piece & 1 for piece in asked)
         assert wanted.first in asked or wanted.first in pieces.coming
-        if asked and len(pieces.coming) < TAKES:
+        if asked and len(pieces.coming) < DOWNLOADS_MAX:
             piece = rng.choice(sorted(asked))
             had = wanted.begun.get(piece, 0)
             pieces.begin(piece, Arrival(PIECE_BYTES, 0.0, had, had))
@@ -83,8 +83,8 @@ class Node:
 
     name: str
     pieces: Pieces
-    taker: Taker
-    giver: Giver[str]
+    taker: Downloader
+    giver: Uploader[str]
     coming: dict[int, str] = field(default_factory=dict)
 
 
@@ -94,7 +94,7 @@ def make_herd(count: int, rng: random.Random) -> dict[str, Node]:
         name, pieces = f"node-{number}", Pieces(PIECE_BYTES * 25 + 1, PIECE_BYTES)
         contacts = Contacts(name, rng)
         contacts.hear(["node-0"])
-        herd[name] = Node(name, pieces, Taker(contacts), Giver({"it": pieces}.get, Pace(), contacts))
+        herd[name] = Node(name, pieces, Downloader(contacts), Uploader({"it": pieces}.get, Pace(), contacts))
     for piece in range(25 + 1):
         herd["node-0"].pieces.add(piece)
     return herd
@@ -116,20 +116,20 @@ def test_everybody_gets_all_from_those_who_have_more_though_gifts_break_off(seed
                 arrival.have = min(has, arrival.have + rng.choice([0, 40, PIECE_BYTES]))
                 if arrival.have == arrival.size or rng.random() < 0.1:
                     del node.coming[piece]
-                    giver.giver.end(Gift("it", piece, 0), arrived=arrival.have == arrival.size)
+                    giver.giver.end(Upload("it", piece, 0), arrived=arrival.have == arrival.size)
                     giver.pieces.check()
                     if node.pieces.end(piece):
                         node.taker.got(name)
                     node.pieces.check()
-            while len(node.coming) < TAKES and not node.pieces.whole:
+            while len(node.coming) < DOWNLOADS_MAX and not node.pieces.whole:
                 whom = node.taker.whom(now)
                 wanted = node.pieces.wanted(WINDOW)
                 if isinstance(whom, float) or not wanted.bits:
                     break
                 giver = herd[whom]
                 answer = giver.giver.answer([("it", wanted)], now)
-                assert giver.giver.giving <= GIVES
-                if not isinstance(answer, Gift):
+                assert giver.giver.uploads <= UPLOADS_MAX
+                if not isinstance(answer, Upload):
                     assert isinstance(answer, Full | Nothing)
                     node.taker.refused(now)
                     continue
@@ -143,8 +143,8 @@ def test_everybody_gets_all_from_those_who_have_more_though_gifts_break_off(seed
                 node.taker.contacts.hear(giver.giver.contacts.some(4, node.name))
     for node in herd.values():
         for piece in list(node.coming):
-            herd[node.coming.pop(piece)].giver.end(Gift("it", piece, 0), arrived=False)
-    assert not any(node.giver.giving for node in herd.values())
+            herd[node.coming.pop(piece)].giver.end(Upload("it", piece, 0), arrived=False)
+    assert not any(node.giver.uploads for node in herd.values())
 
 
 def test_of_several_objects_the_rarest_piece_is_given_whichever_it_belongs_to():
@@ -152,12 +152,12 @@ def test_of_several_objects_the_rarest_piece_is_given_whichever_it_belongs_to():
     for pieces in objects.values():
         pieces.add(0)
         pieces.add(1)
-    giver: Giver[str] = Giver(objects.get, Pace(), Contacts("me", random.Random(1)))
+    giver: Uploader[str] = Uploader(objects.get, Pace(), Contacts("me", random.Random(1)))
     wanted = [(name, Wanted(0, 0b11)) for name in "ab"]
     gifts = []
     for _ in range(5):
         answer = giver.answer(wanted, 0.0)
-        assert isinstance(answer, Gift)
+        assert isinstance(answer, Upload)
         gifts.append(f"{answer.object}{answer.piece}")
         giver.end(answer, arrived=True)
     assert gifts == ["a0", "a1", "b0", "b1", "a0"]
@@ -167,11 +167,11 @@ def test_a_piece_that_did_not_arrive_is_given_before_those_that_others_have():
     pieces = Pieces(PIECE_BYTES * 3, PIECE_BYTES)
     for piece in range(3):
         pieces.add(piece)
-    giver: Giver[str] = Giver({"it": pieces}.get, Pace(), Contacts("me", random.Random(1)))
+    giver: Uploader[str] = Uploader({"it": pieces}.get, Pace(), Contacts("me", random.Random(1)))
     gifts = []
     for arrived in (True, False, True, True):
         answer = giver.answer([("it", Wanted(0, 0b111))], 0.0)
-        assert isinstance(answer, Gift)
+        assert isinstance(answer, Upload)
         gifts.append(answer.piece)
         giver.end(answer, arrived=arrived)
         pieces.check()
@@ -183,10 +183,10 @@ def test_a_piece_that_comes_slower_than_usual_is_not_passed_on():
     pace.note(PIECE_BYTES, 1.0)
     arrival = Arrival(PIECE_BYTES, 0.0, 0, 10)
     pieces.begin(0, arrival)
-    giver: Giver[str] = Giver({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
+    giver: Uploader[str] = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
     assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.3), Nothing)
     assert isinstance(giver.answer([("it", Wanted(0, 1, {0: 10}))], 0.1), Nothing), "it has no more than the taker"
-    assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.1), Gift)
+    assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.1), Upload)
 
 
 def test_a_piece_is_overdue_after_some_times_the_usual_time():
@@ -208,7 +208,7 @@ def test_the_last_bytes_of_a_piece_say_little_of_others():
 def test_whoever_gave_is_asked_next_and_pauses_grow_while_nobody_gives():
     contacts = Contacts("me", random.Random(1))
     contacts.hear(["me", "a"])
-    taker = Taker(contacts)
+    taker = Downloader(contacts)
     assert taker.whom(0.0) == "a"
     pauses, now = [], 0.0
     for _ in range(6):
@@ -235,7 +235,7 @@ def test_contacts_are_bounded():
 def test_whoever_offers_a_piece_that_is_wanted_is_asked_once_before_others():
     contacts = Contacts("me", random.Random(1))
     contacts.hear(["a", "b", "c"])
-    taker = Taker(contacts)
+    taker = Downloader(contacts)
     wanted = [("it", Wanted(3, 0b101))]
     contacts.offer("c", {"it": Wanted(0, 0b1111).had & 0b111111}, 1.0)
     contacts.offer("b", {"it": Wanted(3, 0b111).had}, 1.0)
@@ -249,25 +249,25 @@ def test_whoever_offers_a_piece_that_is_wanted_is_asked_once_before_others():
 
 def test_a_node_offers_pieces_while_it_has_places_to_give_them():
     contacts = Contacts("me", random.Random(1))
-    giver: Giver[str] = Giver({"it": Pieces.complete(PIECE_BYTES)}.get, Pace(), contacts)
-    gifts = [giver.answer([("it", Wanted(0, 1))], 0.0) for _ in range(GIVES)]
+    giver: Uploader[str] = Uploader({"it": Pieces.complete(PIECE_BYTES)}.get, Pace(), contacts)
+    gifts = [giver.answer([("it", Wanted(0, 1))], 0.0) for _ in range(UPLOADS_MAX)]
     assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.0), Full)
-    assert not contacts.gives_more
-    assert isinstance(gifts[0], Gift)
+    assert not contacts.has_free_slot
+    assert isinstance(gifts[0], Upload)
     giver.end(gifts[0], arrived=True)
-    assert contacts.gives_more
+    assert contacts.has_free_slot
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_urgent_piece_comes_before_all_others_however_often_it_was_given(seed):
     rng = random.Random(seed)
     objects = {name: Pieces.complete(10**9) for name in "abc"}
-    giver = Giver(objects.get, Pace(), Contacts("me", rng))
+    giver = Uploader(objects.get, Pace(), Contacts("me", rng))
     for _ in range(200):
         urgent = rng.choice("abc")
         wanted = {name: Wanted(rng.randrange(4), rng.getrandbits(64) | 1, urgent=name == urgent) for name in objects}
         gift = giver.answer(wanted.items(), 0.0)
-        assert gift == Gift(urgent, wanted[urgent].first, 0)
+        assert gift == Upload(urgent, wanted[urgent].first, 0)
         giver.end(gift, arrived=rng.random() < 0.8)
         objects[urgent].check()
 
@@ -287,9 +287,9 @@ def test_a_leader_whose_registry_is_slow_passes_on_what_is_urgent():
     pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
     pace.note(PIECE_BYTES, 0.1)
     pieces.begin(0, Arrival(PIECE_BYTES, 0.0, 0, 10))
-    giver = Giver({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
+    giver = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
     assert giver.answer([("it", Wanted(0, 1, {0: 10}, urgent=True))], 5.0) == Nothing()
-    assert giver.answer([("it", Wanted(0, 1, {0: 9}, urgent=True))], 5.0) == Gift("it", 0, 9)
+    assert giver.answer([("it", Wanted(0, 1, {0: 9}, urgent=True))], 5.0) == Upload("it", 0, 9)
 
 
 def test_a_piece_that_is_nearly_there_gets_more_time():

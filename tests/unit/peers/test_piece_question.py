@@ -69,7 +69,7 @@ def test_a_question_is_read_as_it_was_written(seed, offers):
     ],
 )
 def test_what_makes_no_sense_is_refused(text):
-    with pytest.raises(ValueError, match=r"it |not as many|a "):
+    with pytest.raises(ValueError, match=r"malformed|names no blob|beyond|a "):
         read_question(text.encode())
 
 

@@ -12,7 +12,6 @@ from dataclasses import replace
 import aiohttp
 import pytest
 from starlette.middleware import Middleware
-from starlette.types import Message, Receive, Scope, Send
 
 from mirror.cluster.members import Holder, Target
 from mirror.content.pieces import Piece
@@ -37,7 +36,6 @@ from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
 from mirror.peers.upload_slots import ANSWERS_MAX, CHILDREN_MAX, WAIT_S, Surroundings, UploadSlots
 from mirror.registry.endpoints import create_registry
-from mirror.server.asgi_extensions import SPLICE
 from tests.herds import Listed
 from tests.serving import serving
 
@@ -110,56 +108,6 @@ async def test_a_node_that_was_found_slow_sends_newcomers_to_others_if_there_are
             assert answer.status == 200
         async with node(store, metrics, slow=True) as url, session.get(blob(url)) as answer:
             assert answer.status == 200
-
-
-@pytest.mark.parametrize(
-    ("same_blob", "lineage", "more"),
-    [(False, [], True), (False, ["giver"], True), (True, [], True), (True, ["giver"], False)],
-    ids=["other blobs", "other blobs on their way", "a blob that it has itself", "a blob that it has from a node"],
-)
-async def test_a_node_whose_readers_all_keep_up_gives_to_one_more_after_a_while(
-    same_blob: bool, lineage: list[str], more: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(upload_slots, "RAISE_S", 0.05)
-    keeps_up, ended = False, asyncio.Event()
-
-    async def holding(scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await ended.wait()
-
-    surroundings = Surroundings(lambda digest: [], lambda digest: lineage, lambda name: True, lambda: False)
-    slots = UploadSlots(holding, Metrics().face("peer"), SLOTS, surroundings)
-
-    async def status(child: str) -> int:
-        answered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-
-        async def send(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                answered.set_result(message["status"])
-
-        async def receive() -> Message:
-            raise AssertionError("a GET has no body to read")
-
-        scope = {
-            "type": "http",
-            "method": "GET",
-            "path": f"/v2/lib/app/blobs/{DIGEST if same_blob else Digest.of(child.encode())}",
-            "headers": [(READER_HEADER.lower().encode(), child.encode())],
-            "extensions": {SPLICE: {"keeps_up": lambda: keeps_up}},
-        }
-        tasks.append(asyncio.create_task(slots(scope, receive, send)))
-        return await answered
-
-    tasks: list[asyncio.Task[None]] = []
-    assert [await status(name) for name in ("ann", "bob", "cyd")] == [200, 200, 503]
-    await asyncio.sleep(0.1)
-    assert await status("cyd") == 503
-    keeps_up = True
-    assert [await status(name) for name in ("cyd", "dan")] == [200 if more else 503, 503]
-    await asyncio.sleep(0.1)
-    assert await status("dan") == (200 if more else 503)
-    ended.set()
-    await asyncio.gather(*tasks)
 
 
 async def test_a_full_node_says_503_with_its_load_and_names_others() -> None:
@@ -395,4 +343,4 @@ async def test_the_first_reader_of_a_blob_that_is_still_downloading_takes_no_slo
         assert (await get(downloading[0], "bob")).status == 503, "a second reader needs a slot"
         store.may_end.set()
         assert {await answer.read() for answer in answers} == {DATA}
-    assert (app.load.uploads, app._forwards) == (0, set())
+    assert (app.load.uploads, app._blobs) == (0, {})

@@ -6,10 +6,10 @@ import pytest
 from starlette.responses import Response
 
 from mirror.oci import Digest, Repository
-from mirror.peers.piece_giver import PieceGiver, Supply
 from mirror.peers.piece_question import WantedObject, write_question
+from mirror.peers.piece_uploader import PieceUploader, Supply
+from mirror.swarm.downloading import Contacts, Pace
 from mirror.swarm.pieces import Pieces, Wanted
-from mirror.swarm.taking import Contacts, Pace
 
 DIGEST, SIZE = Digest.of(b"it"), 10**9
 
@@ -29,7 +29,7 @@ def test_what_was_given_in_flight_still_counts_when_the_store_has_the_object():
 async def test_a_piece_that_the_rules_or_the_store_refuse_is_not_one_to_wait_for(status, told, next_piece):
     supply, wanted, sent = Supply(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
     contacts = Contacts("me", random.Random(1))
-    giver = PieceGiver(None, blobs=Response(b"", status), supply=supply, pace=Pace(), contacts=contacts, near=bool)
+    giver = PieceUploader(None, blobs=Response(b"", status), supply=supply, pace=Pace(), contacts=contacts, near=bool)
     layer = WantedObject(Repository("registry.test", "lib/app"), DIGEST, SIZE, wanted)
     path, _, query = write_question([layer], offers=False).partition("?")
 

@@ -1,4 +1,4 @@
-"""What a node makes of those that give it pieces slowly, or break off."""
+"""How a node treats uploaders that are slow, break off, or serve no pieces."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ import pytest
 from mirror.cluster.members import Holder, Target
 from mirror.content.gaps import Gaps
 from mirror.content.pieces import GapsPiece
-from mirror.content.source import Request
+from mirror.content.source import Request, read_all
 from mirror.errors import UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import Digest, Kind, Repository
-from mirror.peers.piece_question import PIECE_HEADER
-from mirror.peers.piece_taker import PieceTaker
+from mirror.peers.piece_downloader import PieceDownloader
+from mirror.peers.piece_question import PATH, PIECE_HEADER
 from mirror.peers.quarantine import Quarantine, TrustedIndex
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import Peers
-from mirror.swarm.taking import UNKNOWN_S, Contacts, Pace
+from mirror.swarm.downloading import UNKNOWN_S, Contacts, Pace
 from mirror.transfers.spool import Spool
 from tests.herds import Listed
 from tests.serving import answering, scripted
 
 SIZE = 1_000_000
-BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(b"it"), size=SIZE)
+BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(bytes(SIZE)), size=SIZE)
 HEAD = [f"Content-Range: bytes 0-{SIZE - 1}/{SIZE}", f"Content-Length: {SIZE}", f"{PIECE_HEADER}: 0"]
 
 
@@ -45,7 +45,7 @@ async def taking(directory, script, pace):
         index = TrustedIndex(Listed([leader]), Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
         async with (
             Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers,
-            aclosing(PieceTaker(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
+            aclosing(PieceDownloader(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
         ):
             yield await taker.open_from([leader], replace(BLOB, gaps=gaps), Search()), gaps
     await file.abort()
@@ -79,3 +79,15 @@ async def test_the_first_piece_of_a_roll_out_is_not_given_up_for_being_slow(tmp_
         while gaps.pieces.coming:
             await gaps.changed()
         assert gaps.pieces.whole
+
+
+@pytest.mark.parametrize("status", ["410 Gone", "400 Bad Request", "500 Internal Server Error"])
+async def test_a_leader_that_will_not_serve_pieces_is_asked_for_a_stream(tmp_path, status):
+    async def streams_only(heard, writer):
+        is_piece = PATH in heard.path
+        body = b"" if is_piece else bytes(SIZE)
+        headers = [f"Content-Length: {len(body)}", "Connection: close"]
+        await answering(status if is_piece else "200 OK", headers, body)(heard, writer)
+
+    async with taking(tmp_path, streams_only, Pace()) as (content, _):
+        assert await read_all(content.body, SIZE) == bytes(SIZE)
