@@ -28,6 +28,8 @@ async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, release, 
     registry, nodes = await lab.add_registry(), await lab.add_nodes(NODES)
     today = ROOT if way == "chains" else versions.eager(tmp_path / "today", PIECE_BYTES)
     released = versions.source(release, tmp_path)
+    if way == "pieces" and release == versions.PREVIOUS:
+        versions.make_eager(released, PIECE_BYTES)  # agents exchange pieces only if they compute the same size
     agents = await start_agents(nodes, registry, within_s=START_S_MAX, code=released)
     for node in nodes:
         await limit(node, MBIT)
