@@ -78,8 +78,8 @@ from mirror.page import PAGE_PREFIX, create_page
 from mirror.page.token import TokenMiddleware, read_token
 from mirror.peers.audit import Audits
 from mirror.peers.mac import KEY_LABEL, PeerMac
-from mirror.peers.piece_giver import PieceGiver, Supply
-from mirror.peers.piece_taker import PieceTaker
+from mirror.peers.piece_downloader import PieceDownloader
+from mirror.peers.piece_uploader import PieceUploader, Supply
 from mirror.peers.quarantine import Quarantine, TrustedIndex
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.sample import sample_route
@@ -117,8 +117,8 @@ from mirror.settings.installed import url_of
 from mirror.settings.own_address import watch_address, with_own_address
 from mirror.settings.settings import AUTO
 from mirror.settings.store_choice import CONTAINERD, LAYOUT, choose_store
-from mirror.swarm.taking import Contacts
-from mirror.swarm.taking import Pace as PiecePace
+from mirror.swarm.downloading import Contacts
+from mirror.swarm.downloading import Pace as PiecePace
 from mirror.ticks import to_tick
 from mirror.transfers.single_flight import InFlight, Transfers
 from mirror.transfers.spool import Spool
@@ -428,7 +428,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     )
     stack.push_async_callback(claims.aclose)
     contacts, piece_pace = Contacts(settings.name, random.Random()), PiecePace()  # noqa: S311 (spreads load)
-    givers = PieceTaker(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
+    givers = PieceDownloader(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
     stack.push_async_callback(givers.aclose)
     herd = Herd(
         givers,
@@ -800,10 +800,10 @@ def create_peer_port(agent: Agent, sources: Sources) -> HttpServer:
     )
 
 
-def create_piece_giver(agent: Agent, sources: Sources, given: Source, slots: UploadSlots) -> PieceGiver:
+def create_piece_giver(agent: Agent, sources: Sources, given: Source, slots: UploadSlots) -> PieceUploader:
     """What gives pieces to other nodes, in front of what gives them whole blobs."""
     face = sources.journal.face(PIECE, agent.metrics.face("peer"))
-    return PieceGiver(
+    return PieceUploader(
         slots,
         blobs=create_registry(WithinLimits(given, agent.descriptors), face),
         supply=Supply(

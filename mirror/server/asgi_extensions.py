@@ -10,10 +10,9 @@ of `http.response.body`. The answer must have a Content-Length, and a last `http
   give nothing although the client would take it).
 
 In either case `send` returns when all bytes are with the kernel, and raises one of the errors below otherwise. After
-`EndedEarlyError` the answer is whole up to there and can go on from another source. The entry of `SPLICE` has three
-functions: `moved`, how many bytes of the message under way are with the kernel; `keeps_up`, whether the client has
-taken all that it was given, the last of it just now; and `source_s`, for how many seconds of the last message of either
-kind the file or socket was waited for.
+`EndedEarlyError` the answer is whole up to there and can go on from another source. The entry of `SPLICE` has two
+functions. `moved` returns how many bytes of the current message are with the kernel, and `source_s` how long the last
+message of either kind waited for its file or socket.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ import inspect
 import logging
 import os
 import socket
-import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing
 from functools import partial
@@ -38,10 +37,6 @@ log = logging.getLogger("mirror.zero_copy")
 
 DISK_THREADS: Final = 4
 """Threads that read cold files. They are separate from those that open files, so cold blobs do not delay a manifest."""
-JUST_NOW_MS: Final = 500
-"""If nothing was sent to a client for longer, its empty queue does not show that it keeps up."""
-_TCP_INFO: Final = struct.Struct("=24xI16xI96xI")
-"""tcpi_unacked, tcpi_last_data_sent and tcpi_notsent_bytes (linux/tcp.h, since 4.6)."""
 _CYCLE: Final = frozenset(
     ["scope", "disconnected", "response_started", "response_complete", "chunked_encoding", "expected_content_length"]
 )
@@ -102,20 +97,10 @@ class ZeroCopyProtocol(LimitedProtocol):
         if self.scheme == "http":  # under TLS the bytes must pass through the process to be encrypted
             state: dict[object, object] = {
                 "moved": lambda: self._sender.sent if self._sender else 0,
-                "keeps_up": self._keeps_up,
                 "source_s": lambda: self._source_s,
             }
             cycle.scope["extensions"] = {ZERO_COPY_SEND: {}, SPLICE: state}
         super()._start_asgi_task(cycle, partial(self._run, app, cycle))
-
-    def _keeps_up(self) -> bool:
-        client = None if self.transport.is_closing() else self.transport.get_extra_info("socket")
-        try:
-            info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size) if client else b""
-            unacknowledged, last_sent_ms, not_sent = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):  # the connection is closed, or the kernel is too old
-            return False
-        return not (unacknowledged or not_sent) and last_sent_ms <= JUST_NOW_MS
 
     async def _run(self, app: ASGIApp, cycle: RequestResponseCycle, scope: Scope, receive: Receive, send: Send) -> None:
         await app(scope, receive, partial(self._send, cycle, send))

@@ -7,7 +7,7 @@ source can send:
 |---|---|---|
 | bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
 | `SocketPiece` | a peer | splices them into the file |
-| `GapsPiece` | many peers (`mirror.peers.piece_taker`) | follows the first gap, while other tasks write the pieces |
+| `GapsPiece` | many peers (`mirror.peers.piece_downloader`) | follows the first gap, while others write the pieces |
 """
 
 from __future__ import annotations
