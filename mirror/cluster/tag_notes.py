@@ -4,6 +4,9 @@ A node notes the facts about a tag on each such image in its store, also on a co
 survive a restart, and the loss of the node that asked the registry. An outdated image gets the *newest* answer as its
 note, so the cluster knows that an image is outdated for as long as it could serve that image.
 
+A node that was away can return with an outdated note after the newer answer has left the cluster: agents of 0.1.0
+keep no notes. So every agent also remembers the registry's newest answer for each tag, and repeats it in that case.
+
 Notes and gossip elements have the same form (`mirror.cluster.keys.fact_key`). All work follows from a change: an event
 of the store, or a new element in a tag's group.
 """
@@ -51,6 +54,8 @@ STEP_ITEMS: Final = 64
 """Tags or images that are handled in one turn of the event loop."""
 TAGS_PER_IMAGE_MAX: Final = 256
 """Beyond this an image loses the note that was changed longest ago."""
+ANSWERS_KEPT: Final = 4096
+"""Beyond this the agent forgets the answers for tags of which the cluster knows nothing any more."""
 
 
 @dataclass(slots=True)
@@ -94,6 +99,8 @@ class TagNotes:
         self._part_of: dict[bytes, list[Digest]] = {}  # by content key
         self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)  # tags of images that are not here
         self._elements: dict[bytes, list[bytes]] = {}  # what is advertised, by tag
+        self._answers: dict[bytes, Fact] = {}  # the registry's newest, by tag
+        self._disputed: dict[bytes, bool] = {}  # tags with an outdated answer, and whether this node repeats the newest
         self._heard = 0
         self._content_events = 0
         self._rescan_at = 0.0
@@ -222,15 +229,20 @@ class TagNotes:
             if arrival := arrivals.get(group):
                 if not arrival.pulled:
                     note = (Fact(Origin.IMPORT, arrival.at_ms, event.digest),)
-                elif not self._is_explained(event.digest, group):
+                elif not self._is_explained(event.digest, group, arrival.at_ms):
                     note = (Fact(Origin.PULL, arrival.at_ms, event.digest),)
             self._set_note(event.digest, group, note)
         await asyncio.sleep(0)
 
-    def _is_explained(self, digest: Digest, group: bytes) -> bool:
-        """Whether an agent may have served a pulled image, under this name or one from which `ctr tag` made it."""
+    def _is_explained(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
+        """Whether an agent may have served a pulled image, under this name or one from which `ctr tag` made it.
+
+        While this agent runs, it also serves an image that only has a name on another node, as with agents of 0.1.0.
+        """
         notes = self._images[digest].notes.values() if digest in self._images else ()
         facts = [each for each in self._tags.facts(group, self._clock()) if each.digest == digest]
+        if arrived_ms >= self._started_ms and any(each != self._names[group].fact for each in facts):
+            return True
         return any(each.origin not in {Origin.PULL, Origin.NAME} for each in chain(facts, *notes))
 
     def _unname(self, group: bytes) -> None:
@@ -242,9 +254,12 @@ class TagNotes:
         self._advertise(group)
 
     def _hear_cluster(self) -> None:
-        if self._clock() >= self._rescan_at:  # rids `_awaited` of tags that are gone
+        if self._clock() >= self._rescan_at:  # rids `_awaited` and `_answers` of tags that are gone
             self._rescan_at, self._heard = self._clock() + RENEWAL_S, 0
             self._awaited.clear()
+            if len(self._answers) > ANSWERS_KEPT:
+                self._answers = {tag: each for tag, each in self._answers.items() if self._node.keys_in_group(tag)}
+        self._changed_tags.update(dict.fromkeys(self._disputed))  # withdrawn elements cause no event
         self._changed_tags.update(dict.fromkeys(self._node.groups_grown_since(self._heard)))
         self._heard = self._node.group_changes
 
@@ -258,10 +273,11 @@ class TagNotes:
         facts += self._tags.facts(group, now)
         if name := self._names.get(group):
             facts.append(name.fact)
+        self._remember_answer(group, facts, int(now * 1000))
         meaning = decide(facts, "", int(now * 1000))
         answer = meaning if meaning and meaning.is_answer else None
         recalled = recall(facts, answer, int(now * 1000))
-        for digest in dict.fromkeys(each.digest for each in facts if each.digest and (not answer or each.is_answer)):
+        for digest in dict.fromkeys(each.digest for each in facts if each.digest):
             if self._advertised.has(key := content_key(digest)):
                 images[digest] = None
             elif group not in self._awaited[key]:
@@ -270,6 +286,15 @@ class TagNotes:
             noted = next((each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None)
             fact = self._renewed(group, noted, answer, facts) if answer else noted or _arrival(digest, facts)
             self._set_note(digest, group, tuple(filter(None, (fact, recalled))))
+
+    def _remember_answer(self, group: bytes, facts: list[Fact], now_ms: int) -> None:
+        """Repeat the newest answer from when an outdated one would win until no node states an outdated one."""
+        repeats = self._disputed.pop(group, False)
+        stated = [each for each in facts if each.origin is Origin.REGISTRY and not each.is_future(now_ms)]
+        if winner := decide(stated, "", now_ms):
+            newest = self._answers[group] = decide([winner, self._answers.get(group, winner)], "", now_ms) or winner
+            if any(each.digest != newest.digest for each in stated):
+                self._disputed[group] = repeats or winner.digest != newest.digest
 
     def _renewed(self, group: bytes, noted: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
         """The answer to note. The old date stays only if no other answer or invalidation can lie between the two."""
@@ -297,10 +322,12 @@ class TagNotes:
         return groups
 
     def _advertise(self, group: bytes) -> None:
-        """Make this node's elements about a tag equal to its name and notes."""
+        """Make this node's elements about a tag equal to its name, its notes and the answer that it repeats."""
         elements: dict[bytes, Digest] = {}
         if (name := self._names.get(group)) and name.digest:
             elements[name.key] = name.digest
+        if self._disputed.get(group) and (answer := self._answers.get(group)) and answer.digest:
+            elements[fact_key(group, answer)] = answer.digest
         for digest in self._images_of.get(group, ()):
             inventory = self._images[digest].inventory
             for fact in self._note(digest, group):

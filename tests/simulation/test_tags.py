@@ -169,12 +169,14 @@ class Machine:
         self.skew_s = world.dice.uniform(-SKEW_S, SKEW_S)
         self.images, self.names, self.members = {}, {}, []
         self.agent = self.shadow = None
+        self.heard = 0
+        """The oracle's: the last answer that the registry gave while this agent ran."""
 
     def now(self):
         return self.world.now + self.skew_s
 
     def start(self):
-        world = self.world
+        world, self.heard = self.world, 0
         self.forget()
         own = Member(world.index, world.released["keys"].group_of if self.old else group_of)
         self.members = [own, Member(world.shadow_index)]
@@ -261,6 +263,10 @@ class World:
     def running(self):
         return [each for each in self.machines if each.agent]
 
+    @property
+    def updated(self):
+        return [each for each in self.running if not (self.mixed and each.old)]
+
     def holders(self, digest):
         return [each for each in self.running if digest in each.images]
 
@@ -280,6 +286,7 @@ class World:
         self.now += self.dice.choices([0, 0.3, 2, 90, 7200, 100_000], [6, 6, 6, 4, 2, 1])[0]
         actions = {self.pull: 12, self.outage: 3, self.push: 3, self.delete: 1, self.invalidate: 1, self.load: 4}
         actions |= {self.copy: 3, self.remove: 2, self.stop: 2, self.start: 4, self.lose: 1}
+        actions |= {self.miss_a_move: 2} if self.mixed else {}
         [action] = self.dice.choices(list(actions), list(actions.values()))
         await action(self.dice.choice(self.running))
         await self.settle()
@@ -294,6 +301,7 @@ class World:
         self.up = not self.up
 
     async def push(self, _):
+        self.now += 3 * SKEW_S * self.mixed  # an old agent dates an answer by its own clock alone
         earlier = list(filter(None, self.history))
         rolls_back = earlier and self.dice.random() < 0.3
         self.published = self.dice.choice(earlier) if rolls_back else self.build(*ARCHITECTURES)
@@ -341,14 +349,29 @@ class World:
         self.now += 4 * SKEW_S
         self.dice.choice([each for each in self.machines if not each.agent] or self.machines).start()
 
+    async def miss_a_move(self, _):
+        """A tag moves while some updated agents are away. An old agent pulls it and restarts, and an outage begins."""
+        if not (old := [each for each in self.running if each.old]):
+            return
+        away, puller = self.dice.sample(self.updated, self.dice.randint(0, len(self.updated))), self.dice.choice(old)
+        for each in away:
+            each.agent = each.shadow = None
+        self.up = True
+        await self.push(puller)
+        await self.pull(puller, PUBLISHED)
+        self.now += 4 * SKEW_S
+        for each in [puller, *away]:
+            each.start()
+        self.up = False
+
     async def lose(self, machine):
         number = self.machines.index(machine)
         machine.forget()
         self.now += 4 * SKEW_S
         self.machines[number] = self.new_machine(number)
 
-    async def pull(self, machine):
-        tag, got, before = self.dice.choices(TAGS, [2, 1])[0], None, None
+    async def pull(self, machine, tag=None):
+        tag, got, before = tag or self.dice.choices(TAGS, [2, 1])[0], None, None
         with suppress(SourceError):
             before = await machine.shadow.resolve(tag)
         with suppress(SourceError):
@@ -356,6 +379,8 @@ class World:
         if self.up and tag == PUBLISHED and self.published:
             assert got == self.published
             self.history.append(got)
+            for each in self.updated:
+                each.heard = len(self.history)
         elif self.mixed:
             self.check_mixed(machine, tag, got, before)
         elif self.up and not self.keeps:
@@ -371,15 +396,18 @@ class World:
 
     # The oracle. Events are known by their position in the history, from 1.
 
+    def answers(self, tag):
+        return [number for number, each in enumerate(self.history, 1) if each] if tag == PUBLISHED else []
+
     def witnessed(self, kind):
-        images = (held for each in self.running for held in each.images.values())
+        images = (held for each in self.updated for held in each.images.values())
         return max((held.witnessed.get((kind, PUBLISHED), 0) for held in images), default=0)
 
     def witness(self, **events):
         """Running nodes pass on what they know to those that hold an image that the tag pointed to."""
         newest = {kind: events.get(kind) or self.witnessed(kind) for kind in ("answer", "recall")}
         meant = self.history[newest["answer"] - 1] if newest["answer"] else None
-        for machine in (each for each in self.running if not (self.mixed and each.old)):
+        for machine in self.updated:
             named = machine.names[PUBLISHED].digest if PUBLISHED in machine.names else None
             for digest, held in machine.images.items():
                 if any(newest.values()) and (held.witnessed or digest in {meant, named}):
@@ -387,8 +415,7 @@ class World:
 
     def right_image(self, machine, tag):
         """The image that the pull has to give if a running node holds it; None if the cluster need not know."""
-        answers = [number for number, each in enumerate(self.history, 1) if each] if tag == PUBLISHED else []
-        if answers:
+        if answers := self.answers(tag):
             return self.history[answers[-1] - 1] if self.witnessed("answer") == answers[-1] else None
         names = [(name, each) for each in self.machines if (name := each.names.get(tag))]
         names = [pair for pair in names if machine.architecture in self.architectures[pair[0].digest]]
@@ -403,9 +430,7 @@ class World:
 
     def check(self, machine, tag, got):
         assert got is None or machine.architecture in self.architectures[got], "an image for another platform"
-        if tag == PUBLISHED and (answer := self.witnessed("answer")):
-            assert got is None or got in self.history[answer - 1 :], "older than an answer that a running node knows"
-            self.checked["no older image"] += 1
+        self.check_not_older(tag, got)
         if self.up and tag == PUBLISHED and None in self.history:
             if not any(self.history[self.history.index(None) :]) or self.history[-1] is None:
                 recall = self.witnessed("recall")
@@ -416,19 +441,31 @@ class World:
             assert got == right
             self.checked["deleted" if self.up else tag.name] += 1
 
-    def check_mixed(self, machine, tag, got, before):
-        """What gave the right image with the released agents still does.
+    def check_not_older(self, tag, got):
+        if tag == PUBLISHED and (answer := self.witnessed("answer")):
+            assert got is None or got in self.history[answer - 1 :], "older than an answer that a running node knows"
+            self.checked["no older image"] += 1
 
-        With one exception. A released agent forgets the registry's answer when it restarts, and its image then looks
-        like an import. If no updated agent ran in between, an earlier answer still wins.
+    def check_mixed(self, machine, tag, got, before):
+        """What gave the right image with the released agents still does, while any agent knows the newest answer.
+
+        Once none does, the image looks like an import, and an earlier answer may win: see the test of two histories.
         """
-        answers = list(filter(None, self.history)) if tag == PUBLISHED else []
-        notes = [line for each in self.machines for held in each.images.values() for line in held.notes]
-        if answers and any(line.startswith("Nregistry") for line in notes) and not self.right_image(machine, tag):
-            return
-        if before and before == (answers[-1] if answers else self.right_image(machine, tag)):
-            assert got == before
-            self.checked["as before"] += 1
+        if not machine.old:
+            self.check_not_older(tag, got)
+        answers = self.answers(tag)
+        if before and before == (self.history[answers[-1] - 1] if answers else self.right_image(machine, tag)):
+            if got != before and answers and not machine.old and self.is_forgotten(answers[-1]):
+                assert machine.agent.tags.known(APP, tag, machine.now()).answer.digest in self.history
+                self.checked["forgotten"] += 1
+            else:
+                assert got == before
+                self.checked["as before"] += 1
+
+    def is_forgotten(self, answer):
+        """Whether no running agent publishes the answer, has it in its store, or is an updated one that heard it."""
+        published = any(each.shadow.tags.known(APP, PUBLISHED, each.now()).verified for each in self.running)
+        return not published and answer not in {self.witnessed("answer"), *(each.heard for each in self.updated)}
 
 
 @pytest.mark.parametrize("mixed", [False, True], ids=["alone", "mixed"])
@@ -444,6 +481,92 @@ async def test_the_released_agents_do_not_satisfy_the_oracle(released, tmp_path)
         machine.start()
     with pytest.raises(AssertionError):
         await play(world)
+
+
+async def test_an_agent_repeats_an_old_agents_answer_to_a_node_that_returns_with_an_outdated_one(released, tmp_path):
+    world, old, returning, bystander = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+    bystander.start()
+    world.published = world.build(*ARCHITECTURES)
+    await world.pull(old, PUBLISHED)
+    await restart_in_an_outage(world, old)
+    assert not bystander.agent.member.own, "nothing is repeated without a need"
+
+    await restart_in_an_outage(world, returning)
+    assert await returning.agent.resolve(PUBLISHED) == world.published
+    await world.settle()
+    assert not bystander.agent.member.own, "the outdated image now carries the answer"
+    await restart_in_an_outage(world, old, returning, bystander)
+    assert await bystander.agent.resolve(PUBLISHED) == world.published
+
+
+async def test_an_old_agents_forgotten_pull_looks_like_the_import_of_an_old_archive(released, tmp_path):
+    """Two histories need different images and end in the same elements, so no rule can be right in both.
+
+    The rule is right after the import. Otherwise each start of K3s could bring an old image back.
+    """
+    endings = []
+    for is_import in (True, False):
+        world, old, returning, _ = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+        answered, other = world.published, world.build(*ARCHITECTURES)
+        if is_import:
+            old.store(other, PUBLISHED, pulled=False)
+        else:
+            world.published = other
+            await world.pull(old, PUBLISHED)
+        await restart_in_an_outage(world, old, returning)
+        assert world.history[-1] == (answered if is_import else other), "the right image"
+        assert await returning.agent.resolve(PUBLISHED) == answered
+        assert await returning.shadow.resolve(PUBLISHED) == other
+        endings.append([sorted(each.agent.member.own) for each in world.running])
+    assert endings[0] == endings[1]
+
+
+async def test_an_import_of_an_outdated_copy_is_not_taken_for_a_pull(released, tmp_path):
+    world, importer, puller, copier = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+    await restart_in_an_outage(world, puller, copier)
+    archive = world.build(*ARCHITECTURES)
+    for machine, tag in ((importer, PUBLISHED), (copier, None), (copier, PUBLISHED)):
+        machine.store(archive, tag, pulled=tag is None)
+        await world.settle()
+    assert await puller.agent.resolve(PUBLISHED) == world.published
+
+
+async def test_an_image_served_by_an_old_agents_name_is_not_taken_for_a_pull(released, tmp_path):
+    world, old, importer, puller = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+    await restart_in_an_outage(world, importer, puller)
+    first, second = world.build(*ARCHITECTURES), world.build(*ARCHITECTURES)
+    for machine, archive in ((importer, first), (old, second), (importer, first)):
+        world.now += 3 * SKEW_S
+        machine.store(archive, LOCAL, pulled=False)
+        await world.settle()
+        assert await puller.agent.resolve(LOCAL) == archive
+        await world.pull(puller, LOCAL)
+
+
+async def an_answer_is_stored_and_its_node_stops(released, blobs):
+    """Returns the world, a machine with an old agent, and two stopped updated ones. The first of them has pulled."""
+    world = World(0, blobs, released, mixed=True)
+    for machine in world.machines:
+        machine.forget()
+        machine.agent = machine.shadow = None
+    old, puller, other = world.machines[:3]
+    old.old, puller.old, other.old = True, False, False
+    old.start()
+    puller.start()
+    await world.push(puller)
+    await world.pull(puller, PUBLISHED)
+    puller.forget()
+    puller.agent = puller.shadow = None
+    world.now += 4 * SKEW_S
+    return world, old, puller, other
+
+
+async def restart_in_an_outage(world, *machines):
+    world.up = False
+    world.now += 4 * SKEW_S
+    for machine in machines:
+        machine.start()
+    await world.settle()
 
 
 async def play(world):
