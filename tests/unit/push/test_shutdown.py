@@ -1,0 +1,53 @@
+"""An agent with push on stops within one grace period, before its supervisor kills it."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from gossip import ClusterSecret
+from mirror.oci import Digest
+from mirror.push.token import PushTokens
+from tests.unit.push.agents import APP, PORTS
+
+GRACE_S = 5
+SECRET = b"a secret of at least thirty-two bytes, for tests"
+AGENT_WHOSE_COPIES_NO_NODE_TAKES = """
+import asyncio, sys
+from mirror.cli import run
+from mirror.push.replicator import Replicator
+Replicator.hand_over = lambda _, within_s: asyncio.sleep(within_s)
+sys.exit(run(sys.argv[1:]))
+"""
+
+
+def test_handing_over_and_finishing_transfers_share_one_grace_period(tmp_path: Path) -> None:
+    (secret := tmp_path / "secret").write_bytes(SECRET)
+    with ExitStack() as stack:
+        ports = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in PORTS}
+    flags = ports | {"address": "127.0.0.1", "secret_file": secret, "grace_s": GRACE_S, "registries_dir": tmp_path}
+    flags |= {"store": "oci-layout", "layout_dir": tmp_path / "layout", "push": "true", "push_dir": tmp_path / "pushed"}
+    words = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+    command = [sys.executable, "-c", AGENT_WHOSE_COPIES_NO_NODE_TAKES, "serve", *words]
+    with ExitStack() as stack:
+        agent = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        stack.callback(agent.kill)
+        assert any("answers pulls" in line for line in agent.stderr)
+        upload = stack.enter_context(socket.create_connection(("127.0.0.1", ports["client_port"]), timeout=30))
+        upload.sendall(
+            f"POST {APP}/blobs/uploads/?digest={Digest.of(b'never sent')} HTTP/1.1\r\n"
+            f"Host: 127.0.0.1\r\nAuthorization: Bearer {PushTokens(ClusterSecret(SECRET)).current}\r\n"
+            "Content-Length: 10\r\nExpect: 100-continue\r\n\r\n".encode()
+        )
+        assert upload.recv(1000).startswith(b"HTTP/1.1 100")
+
+        began_at = time.monotonic()
+        agent.terminate()
+        assert any("timeout graceful shutdown exceeded" in line for line in agent.stderr), "the upload was running"
+        assert GRACE_S <= time.monotonic() - began_at < 2 * GRACE_S
+        agent.stderr.read()
+        assert agent.wait() == 0
