@@ -1,4 +1,4 @@
-"""The lab as a fixture, its logs in the report of a test that fails, and the choice of another containerd."""
+"""The lab as a fixture, its logs in the report of a test that fails, and the order of files, and `--containerd`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,9 @@ from tests.lab.fetch_containerd import find
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Generator
+
+RUN_LAST = ("test_containerd_pins.py", "test_containerd_store.py", "test_lab.py", "test_node.py")
+"""Files of many short tests. They keep one worker busy while the other ends its last long file."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -37,6 +40,11 @@ def pytest_configure(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
     patch.setenv("PATH", str(directory), prepend=os.pathsep)
     config.add_cleanup(patch.undo)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Move short tests to the end. By default xdist ends with the files that have the fewest tests, which are slow."""
+    items.sort(key=lambda item: item.path.name in RUN_LAST)
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from tests.integration.bad_server import FAULTS, NAME
 from tests.integration.witness import Ending
 from tests.lab import Image, Lab, Node, PullError, Registry
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(120)]
 
 MEGABYTE = 1_000_000
 SMALL, LARGE = 1 * MEGABYTE, 12 * MEGABYTE
@@ -41,6 +41,9 @@ RETRY_S = 1.0
 """containerd keeps the wrong bytes until its garbage collection, up to a second later; a kubelet waits for ten."""
 HUNG_S = 5.0
 """Longer than its watchdog lets an agent's loop be silent; but one that was stopped as a whole did not hang."""
+STALLED_S = 75
+"""The agent's timers take 56 s: 6 to notice the stall, 25 for another source, and 25 for the runtime's own retry.
+One more attempt would take over 80 s."""
 SLOW = "40mbit"
 """A rate at which a layer takes seconds, so that something can happen meanwhile."""
 
@@ -139,7 +142,7 @@ def small(image: Image) -> Digest:
 @pytest.mark.parametrize("case", [case for case in CASES if case != THROTTLED])
 async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
     image = await scene.publish(f"u{CASES.index(case)}")
-    given = await outlived(scene, image, scene.upstream, case, 60)
+    given = await outlived(scene, image, scene.upstream, case, STALLED_S if case == "stalled" else 60)
     assert all(each.whole or (case != "redirects elsewhere" and (each.cut or each.refused)) for each in given), given
     # A small layer that stalls is streamed after a few seconds, so that the runtime keeps waiting for it.
     cut = {large(image), small(image)} if case == "stalled" else {large(image)} if case in CUT else set()
