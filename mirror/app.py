@@ -254,10 +254,11 @@ async def run_agent(  # noqa: PLR0915 (the order of the start and of the shutdow
             log.info("%s answers pulls on %s port %d", settings.name, settings.client_address, settings.client_port)
             await stopping.wait()
             log.info("stopping: leaving the cluster, then at most %.0f s for running transfers", settings.grace_s)
+            deadline = loop.time() + settings.grace_s  # transfers go on during a handover, so both share it
             seeking.cancel()
             await asyncio.gather(*(each() for each in before_leaving))
             await membership.aclose()
-            await end_all(faces, serving)
+            await end_all(faces, serving, deadline - loop.time())
             # The last to go: until then it counts what is still sent.
             telling.stop()
             await told
@@ -266,10 +267,12 @@ async def run_agent(  # noqa: PLR0915 (the order of the start and of the shutdow
     return EXIT_CODE if stalled.is_set() else 0
 
 
-async def end_all(faces: Sequence[HttpServer], serving: Collection[asyncio.Task[None]]) -> None:
-    """Accept nothing more on these ports, and wait until what runs has ended."""
+async def end_all(
+    faces: Sequence[HttpServer], serving: Collection[asyncio.Task[None]], grace_s: float | None = None
+) -> None:
+    """Accept nothing more on these ports, and wait until what runs has ended, for `grace_s` at most."""
     for face in faces:
-        face.stop()
+        face.stop(grace_s)
     await asyncio.wait(serving)
 
 

@@ -47,8 +47,9 @@ log = logging.getLogger("mirror.resuming")
 
 RESUMES_MAX: Final = 4
 """How often one response continues after a source failed. After that the client has to ask again."""
-REOPEN_S_MAX: Final = 25.0
-"""How long one attempt to find another source may take."""
+REOPEN_S_MAX: Final = 30.0
+"""How long one attempt to find another source may take. It has to outlast a silent coordinator plus the registry's
+`READ_TIMEOUT_S`, or a response without a body counts as an unreachable registry and is retried for minutes."""
 SILENCE_S: Final = 5.0
 """After this long without a byte, a source counts as silent. A lower value costs more requests, but no bytes."""
 CHECK_S: Final = 1.0

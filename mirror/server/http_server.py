@@ -112,8 +112,10 @@ class HttpServer:
         finally:
             self._zero_copy.close()
 
-    def stop(self) -> None:
-        """Accept no more; `serve` returns when the running answers have ended."""
+    def stop(self, grace_s: float | None = None) -> None:
+        """Accept no more; `serve` returns when the running answers have ended. `grace_s` replaces the grace period."""
+        if grace_s is not None:
+            self._server.config.timeout_graceful_shutdown = max(1, round(grace_s))
         self._server.stop()
 
 

@@ -11,7 +11,6 @@ import os
 import shutil
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -129,12 +128,9 @@ def survivor(mutant: Mutant, where: Path) -> str | None:
     return None if run.returncode == 1 else f"lives (pytest said {run.returncode}): {mutant.fault}"
 
 
-@pytest.mark.timeout(400)
-def test_every_mutant_breaks_a_law(tmp_path: Path) -> None:
-    jobs = [(mutant, tmp_path / str(number)) for number, mutant in enumerate(MUTANTS)]
-    with ThreadPoolExecutor(2) as pool:
-        survivors = [said for said in pool.map(lambda job: survivor(*job), jobs) if said]
-    assert not survivors
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
+def test_every_mutant_breaks_a_law(mutant: Mutant, tmp_path: Path) -> None:
+    assert survivor(mutant, tmp_path / "mutant") is None
 
 
 def test_the_original_breaks_no_law(tmp_path: Path) -> None:
