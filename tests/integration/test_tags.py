@@ -13,6 +13,7 @@ import pytest
 from mirror.cluster.tag_notes import INTERVAL_S
 from mirror.demo.image_builder import build_image
 from mirror.oci import Digest
+from mirror.stores.containerd.labels import SAME_PULL_S
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_met, eventually, start_agents
 from tests.lab import Lab, Node, PullError, Registry
 from tests.lab.images import HERE
@@ -152,6 +153,24 @@ async def test_a_pull_without_the_agent_replaces_an_older_answer(lab: Lab) -> No
     await registry.stop()
     await agent.start()
     await noted(node, old.digest, new.digest)
+    assert (await api(agent, f"explain?image={name}"))["digest"] == str(new.digest)
+
+
+async def test_an_import_of_an_image_that_was_pulled_by_digest_does_not_replace_an_answer(lab: Lab) -> None:
+    registry = await lab.add_registry()
+    name = f"{registry.name}/app:v1"
+    old, new = Archive(lab, name, "old"), Archive(lab, name, "new")
+    [node] = await lab.add_nodes(1)
+    [agent] = await start_agents([node], registry)
+    for image in (old, new):
+        await image.push(registry)
+    await node.pull(name)
+    await noted(node, new.digest, name)
+    await node.pull(f"{registry.name}/app@{old.digest}")
+    await registry.stop()
+    await asyncio.sleep(SAME_PULL_S + 1)
+    await old.load(node)
+    await noted(node, old.digest, name)
     assert (await api(agent, f"explain?image={name}"))["digest"] == str(new.digest)
 
 

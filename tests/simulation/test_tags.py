@@ -30,6 +30,7 @@ from mirror.content.source import Request
 from mirror.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet
+from mirror.stores.containerd.labels import SAME_PULL_S
 from mirror.stores.notes import Arrival
 from tests.gating import Alone
 from tests.lab.cache import run
@@ -159,6 +160,8 @@ class Held:
     arrival: Arrival
     notes: list[str]
     witnessed: dict[tuple[str, Tag], int]
+    pulled_at: float = 0.0
+    """When the first pull wrote the image's record by digest."""
 
 
 class Machine:
@@ -199,6 +202,7 @@ class Machine:
             self.emit(ContentAdded(digest))
         if pulled:
             self.images[digest].arrival = self.images[digest].arrival._replace(pulled=True)
+            self.images[digest].pulled_at = self.images[digest].pulled_at or self.now()
         if tag:
             self.names[tag] = TagSet(APP, tag, digest, int(self.now()))
             self.emit(self.names[tag])
@@ -222,7 +226,8 @@ class Machine:
         return notes
 
     async def arrivals(self, tags):
-        return [self.images[each.digest].arrival for each in tags]
+        found = [(self.images[each.digest], each.at) for each in tags]
+        return [held.arrival._replace(pulled=at <= held.pulled_at + SAME_PULL_S) for held, at in found]
 
     def blob_file(self, digest):
         return self.world.blobs / digest.hex
@@ -527,6 +532,17 @@ async def test_an_import_of_an_outdated_copy_is_not_taken_for_a_pull(released, t
     archive = world.build(*ARCHITECTURES)
     for machine, tag in ((importer, PUBLISHED), (copier, None), (copier, PUBLISHED)):
         machine.store(archive, tag, pulled=tag is None)
+        await world.settle()
+    assert await puller.agent.resolve(PUBLISHED) == world.published
+
+
+async def test_an_import_of_an_image_that_was_pulled_by_digest_is_not_taken_for_a_pull(released, tmp_path):
+    world, _, puller, importer = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+    await restart_in_an_outage(world, puller, importer)
+    archive = world.build(*ARCHITECTURES)
+    for tag in (None, PUBLISHED):
+        world.now += 3 * SKEW_S
+        importer.store(archive, tag, pulled=tag is None)
         await world.settle()
     assert await puller.agent.resolve(PUBLISHED) == world.published
 

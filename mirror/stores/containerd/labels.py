@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 NOTE_LABEL: Final = "io.skvaller.tags."
 """Followed by the number of the line, from 0."""
+SAME_PULL_S: Final = 2
+"""A pull by tag writes the tag's record before the digest's record, or at most this long after it."""
 
 
 async def read_notes(containerd: Containerd, namespaces: Sequence[str]) -> dict[Digest, list[str]]:
@@ -51,14 +53,17 @@ async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest:
 
 
 async def read_arrival(containerd: Containerd, namespaces: Sequence[str], tag: TagSet) -> Arrival:
-    """When a tag's manifest first came, and whether containerd labelled it as pulled from the tag's repository."""
+    """When a tag's manifest first came, and whether a pull from the tag's repository gave it that name.
+
+    The source label says only that some pull fetched the manifest. If that pull was by digest, or ended before the tag
+    was written, the tag comes from an import or from `ctr images tag`.
+    """
     host = re.sub(r":\d+$", "", tag.repository.registry).strip("[]")  # the label has neither port nor brackets
-    arrivals = [
-        Arrival(
-            info.created_at.ToMilliseconds(),
-            pulled=tag.repository.name in info.labels.get(SOURCE_LABEL + host, "").split(","),
-        )
-        for namespace in namespaces
-        if (info := await containerd.content_info(namespace, tag.digest))
-    ]
+    arrivals = []
+    for namespace in namespaces:
+        if info := await containerd.content_info(namespace, tag.digest):
+            pulled = tag.repository.name in info.labels.get(SOURCE_LABEL + host, "").split(",")
+            if pulled and (by_digest := await containerd.image(namespace, f"{tag.repository}@{tag.digest}")):
+                pulled = tag.at <= by_digest.created_at.seconds + SAME_PULL_S
+            arrivals.append(Arrival(info.created_at.ToMilliseconds(), pulled))
     return min(arrivals, default=Arrival(tag.at * 1000, pulled=False))
