@@ -22,6 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.content.empty_config import find_empty_config
 from mirror.content.resuming import resuming
 from mirror.content.source import FirstOf, ObservedBody
@@ -151,9 +152,7 @@ class Pull:
     def named(self, request: Request) -> None:
         """Accept a hint from programs written for earlier releases. A manifest is fetched when it is requested."""
 
-    def at_hand(self, request: Request) -> Content | None:
-        """For programs written for earlier releases: what the store can open without waiting."""
-        return None if self._beside_store.lacks(request.digest) else self._store.at_hand(request)
+    at_hand = released.Method("cached_objects.pull_at_hand")
 
     def _is_shared(self, request: Request) -> bool:
         return self._store.keeps or self._herd.crowded(request)

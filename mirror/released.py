@@ -143,6 +143,7 @@ _LIMITS: Final = (
     "mirror.server.sendfile.GATHER_BYTES",
     "mirror.server.zero_copy.JOINED_BYTES_MAX",
     "mirror.stores.layout_files.PARSED_BYTES_MAX",
+    "mirror.zero_copy.JUST_NOW_MS",
 )
 NAMES: Final[Mapping[str, str]] = {
     **{name: f"mirror.retired.limits.{name.rpartition('.')[2]}" for name in _LIMITS},
@@ -155,6 +156,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.cli.COMMANDS": "mirror.commands.every.COMMANDS",
     "mirror.content.gaps.open_rest": "mirror.retired.rest.open_rest",
     "mirror.content.cached_files.closed_on_failure": "mirror.stores.blob_files.closed_on_failure",
+    "mirror.content.source.PromptSource": "mirror.retired.cached_objects.PromptSource",
     "mirror.doors.DoorObserver": "mirror.server.request_limits.RefusalObserver",
     "mirror.doors.LoopbackDoor": "mirror.registry.middleware.LoopbackMiddleware",
     "mirror.doors.PeerDoor": "mirror.registry.middleware.PeerMacMiddleware",
@@ -208,7 +210,6 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.stores.containerd.client.{name}": f"mirror.stores.containerd.connection.{name}"
         for name in ("Absence", "RETRY_S_MAX", "RETRY_S_MIN")
     },
-    "mirror.stores.Source": "mirror.content.source.Source",
     "mirror.stores.containerd.names.Meaning": "mirror.stores.tags.TagRecord",
     "mirror.stores.containerd.names.difference": "mirror.stores.tags.changes",
     "mirror.suspicion.Index": "mirror.cluster.members.Index",
@@ -263,14 +264,14 @@ def names_of(package: str) -> Callable[[str], object]:
     return find
 
 
-def method(name: str) -> Callable[..., Any]:
+class Method:
     """A released method that the agent never calls. `name` is a function below `mirror.retired`, loaded on use."""
-    module, _, function = name.rpartition(".")
 
-    def call(*args: object, **kwargs: object) -> object:
-        return getattr(import_module(f"mirror.retired.{module}"), function)(*args, **kwargs)
+    def __init__(self, name: str) -> None:
+        self._module, _, self._function = name.rpartition(".")
 
-    return call
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(import_module(f"mirror.retired.{self._module}"), self._function).__get__(instance, owner)
 
 
 sys.meta_path.append(_WhenAsked())

@@ -14,9 +14,10 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from mirror import released
 from mirror.cluster.protection import Protection
 from mirror.errors import NotFoundError, RefusedError
-from mirror.oci import Digest, Kind
+from mirror.oci import Digest
 from mirror.upstream.challenge import is_basic
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from mirror.access.policy import Policy
     from mirror.access.tags import Tags
     from mirror.content.listings import Listing, ListingRequest, Lists
-    from mirror.content.source import Content, PromptSource, Request, Source
+    from mirror.content.source import Content, Request, Source
     from mirror.oci import Descriptor, Reference, Repository
 
 
@@ -38,7 +39,7 @@ class Admission:
 
     def __init__(
         self,
-        pull: PromptSource,
+        pull: Source,
         lists: Lists,
         tags: Tags,
         authorization: Authorization,
@@ -73,14 +74,7 @@ class Admission:
                 request = request.by_digest((await self._tags.resolve(request)).digest)
             return await self._authorization.listing(request, await self._pull.open(request))
 
-    def at_hand(self, request: Request) -> Content | None:
-        """An object by digest that this node has at hand, and that anybody may have."""
-        policy = self._policy()
-        if policy.is_protected(request.repository.registry) or not policy.mirrors(
-            request.repository, request.reference
-        ):
-            return None
-        return self._pull.at_hand(request)
+    at_hand = released.Method("cached_objects.admission_at_hand")
 
     async def list(self, request: ListingRequest) -> Listing:
         """Get one page of a list."""
@@ -105,16 +99,12 @@ class Switched:
     `source` includes objects in flight. `store` has only stored ones, behind `mirror.access.provenance`.
     """
 
-    def __init__(self, source: Source, policy: Callable[[], Policy], store: PromptSource | None = None) -> None:
+    def __init__(self, source: Source, policy: Callable[[], Policy], store: Source | None = None) -> None:
         self._source = source
         self._policy = policy
         self._store = store
 
-    def at_hand(self, request: Request) -> Content | None:
-        """A manifest that the store has at hand. Blobs take an upload slot."""
-        if self._store is None or request.kind is not Kind.MANIFEST or self._refusal(request):
-            return None
-        return self._store.at_hand(request)
+    at_hand = released.Method("cached_objects.switched_at_hand")
 
     async def resolve(self, request: Request) -> Descriptor:
         """As the source does. For a protected registry only the store answers: the peer takes that as provenance."""

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.cluster.protection import Protection
 from mirror.errors import NotFoundError
 from mirror.oci import Digest, Repository
@@ -70,12 +71,7 @@ class Provenance:
             raise
         return content
 
-    def at_hand(self, request: Request) -> Content | None:
-        """As the store does, where it is known already whose an object is."""
-        protection = self._kept_to(request)
-        if protection and not self._may(protection, request.repository, self._origins.get(request.digest, frozenset())):
-            return None
-        return self._store.at_hand(request)
+    at_hand = released.Method("cached_objects.provenance_at_hand")
 
     async def referring(self, repository: Repository, subject: Digest) -> Mapping[Digest, bytes]:
         """The manifests in the store that refer to another one, and belong to the repository."""

@@ -14,6 +14,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
+from mirror import released
 from mirror.content.pieces import FilePiece, moved, read_piece
 from mirror.content.trace import RequestTrace
 from mirror.errors import NotFoundError, UnavailableError
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from mirror.content.pieces import Piece
     from mirror.content.throughput import RateJudge
     from mirror.oci import Descriptor, Kind, Reference, Repository
+else:
+    __getattr__ = released.names_of(__name__)
 
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
@@ -183,14 +186,6 @@ class Source(Protocol):
         positions are empty when the range lies outside the object (416). With `request.gaps` they may start behind
         the pieces that have arrived meanwhile.
         """
-        ...
-
-
-class PromptSource(Source, Protocol):
-    """A source that knows at once what it has at hand."""
-
-    def at_hand(self, request: Request) -> Content | None:
-        """An object by digest that can be given without waiting for anything; None when `open` has to tell."""
         ...
 
 

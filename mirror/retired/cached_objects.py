@@ -1,4 +1,4 @@
-"""The stores' released methods that open an object without waiting. Each returns None if `open` has to decide."""
+"""Released methods that open an object without waiting. Each returns None if `open` has to decide."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import os
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol, cast
 
-from mirror.content.source import Content, FileBody, part_in_memory
+from mirror.content.source import Content, FileBody, Source, part_in_memory
 from mirror.oci import OCTET_STREAM, Descriptor, Kind, manifest_media_type
 from mirror.retired.cached_files import open_cached, read_cached
 from mirror.retired.limits import PARSED_BYTES_MAX
@@ -19,12 +19,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from mirror.access.admission import Admission, Switched
+    from mirror.access.provenance import Provenance
     from mirror.content.source import Request
     from mirror.oci import Digest
+    from mirror.pull import Pull
     from mirror.stores.containerd.content import ContentDirectory
     from mirror.stores.containerd.store import ContainerdStore
     from mirror.stores.layout_files import LayoutFiles
     from mirror.stores.oci_layout import OciLayout
+    from mirror.transfers.single_flight import Transfers
+
+
+class PromptSource(Source, Protocol):
+    """A source that knows at once what it has at hand."""
+
+    def at_hand(self, request: Request) -> Content | None:
+        """An object by digest that can be given without waiting for anything; None when `open` has to tell."""
+        ...
 
 
 def containerd_at_hand(self: ContainerdStore, request: Request) -> Content | None:
@@ -114,3 +126,36 @@ def _blob(file: int, size: int, request: Request, broke_off: Callable[[], None] 
     positions = request.range.resolve(size) if request.range else range(size)
     body = FileBody(file, positions, broke_off)
     return Content(Descriptor(OCTET_STREAM, request.digest, size), positions, body, "store")
+
+
+def pull_at_hand(self: Pull, request: Request) -> Content | None:
+    """What the store can open without waiting."""
+    return None if self._beside_store.lacks(request.digest) else cast("PromptSource", self._store).at_hand(request)
+
+
+def transfers_at_hand(self: Transfers, request: Request) -> Content | None:
+    """A small verified object that is still in memory."""
+    return self._small.open((request.repository.registry, request.kind, request.digest), request)
+
+
+def admission_at_hand(self: Admission, request: Request) -> Content | None:
+    """An object by digest that this node has at hand, and that anybody may have."""
+    policy = self._policy()
+    if policy.is_protected(request.repository.registry) or not policy.mirrors(request.repository, request.reference):
+        return None
+    return cast("PromptSource", self._pull).at_hand(request)
+
+
+def switched_at_hand(self: Switched, request: Request) -> Content | None:
+    """A manifest that the store has at hand. Blobs take an upload slot."""
+    if self._store is None or request.kind is not Kind.MANIFEST or self._refusal(request):
+        return None
+    return cast("PromptSource", self._store).at_hand(request)
+
+
+def provenance_at_hand(self: Provenance, request: Request) -> Content | None:
+    """As the store does, where it is known already whose an object is."""
+    protection = self._kept_to(request)
+    if protection and not self._may(protection, request.repository, self._origins.get(request.digest, frozenset())):
+        return None
+    return cast("PromptSource", self._store).at_hand(request)

@@ -12,8 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from mirror import released
-from mirror.content.source import PromptSource
+from mirror.content.source import Source
 from mirror.stores.notes import Notebook
 
 if TYPE_CHECKING:
@@ -22,9 +21,6 @@ if TYPE_CHECKING:
 
     from mirror.content.source import Request
     from mirror.oci import Digest, Repository, Tag
-
-if not TYPE_CHECKING:  # a name of the first release
-    __getattr__ = released.names_of(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +118,7 @@ class Ingest(Protocol):
         ...
 
 
-class Holdings(PromptSource, Protocol):
+class Holdings(Source, Protocol):
     """What this node has, as a pull sees it."""
 
     @property

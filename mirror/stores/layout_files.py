@@ -202,7 +202,7 @@ class LayoutFiles:
         os.close(descriptor)
         return None
 
-    open_cached = released.method("cached_objects.open_in_layout")
+    open_cached = released.Method("cached_objects.open_in_layout")
 
     def describe_manifest(self, digest: Digest) -> Descriptor | None:
         """The descriptor of a manifest, its media type read from its bytes; None when it cannot be read."""

@@ -121,7 +121,7 @@ class OciLayout:
         body = FileBody(file, positions, partial(self._doubt, descriptor.digest))
         return Content(descriptor, positions, body, origin="store")
 
-    at_hand = released.method("cached_objects.layout_at_hand")
+    at_hand = released.Method("cached_objects.layout_at_hand")
 
     @property
     def keeps(self) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
 from mirror.content.resuming import ResumingBody, resuming
@@ -127,9 +128,7 @@ class Transfers:
         transfer = self._transfers.get(key)
         return self._small.open(key, request) if transfer is None else await transfer.open(request, verified=verified)
 
-    def at_hand(self, request: Request) -> Content | None:
-        """A small verified object that is still in memory."""
-        return self._small.open(_key(request), request)
+    at_hand = released.Method("cached_objects.transfers_at_hand")
 
     async def follow(self, request: Request) -> Content | None:
         """The same for a peer, which also waits for a transfer that is being opened, and gets unverified bytes."""

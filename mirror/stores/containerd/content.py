@@ -169,8 +169,8 @@ class ContentDirectory:
                     self.doubt(digest)
                 raise
 
-    open_at_hand = released.method("cached_objects.open_at_hand")
-    read_at_hand = released.method("cached_objects.read_at_hand")
+    open_at_hand = released.Method("cached_objects.open_at_hand")
+    read_at_hand = released.Method("cached_objects.read_at_hand")
 
     def _refuse_lacking(self, digest: Digest) -> None:
         if self.lacks(digest):

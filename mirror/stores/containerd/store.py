@@ -87,7 +87,7 @@ class ContainerdStore:
         positions = request.range.resolve(size) if request.range else range(size)
         return Content(Descriptor(OCTET_STREAM, digest, size), positions, FileBody(file, positions), "store")
 
-    at_hand = released.method("cached_objects.containerd_at_hand")
+    at_hand = released.Method("cached_objects.containerd_at_hand")
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
         """Content and tags, then every change, as `Store.watch` promises.
