@@ -6,7 +6,6 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from gossip import UnansweredError
@@ -26,18 +25,19 @@ from mirror.herd.messages import (
     read_verdict,
     write,
 )
-from mirror.peers.deadlines import Deadlines
+from mirror.peers.deadlines import Deadlines, Waits
 from mirror.peers.health import TIMING, Health
 from mirror.peers.hedging import Patience
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
     from contextlib import AbstractAsyncContextManager
     from typing import Any
 
     from mirror.cluster.roster import Roster
     from mirror.herd.messages import Question, Small, Verdict
     from mirror.herd.pace import Pace
+    from mirror.peers.deadlines import Deadline
 
 ANSWER_S: Final = TIMING.answer_s
 LATE_ANSWER_S: Final = TIMING.busy_answer_s
@@ -45,11 +45,10 @@ SILENT_S: Final = TIMING.reask_s
 """The defaults of `mirror.peers.health.Timing`, under their released names."""
 SILENT_TRIES_MAX: Final = 60
 """How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
-DONE_LATE_S: Final = 0.25
-"""How long the end of a short lease may wait to be told, together with others. Those who claim meanwhile follow this
-node, as they would afterwards; only if it dies in that time do they wait for it, as for one that dies half-way."""
 YOUNG_S: Final = 5.0
-"""How long after its start a coordinator looks first whether somebody leads already."""
+"""For so long after its start, a coordinator waits for a leader to show up before it grants a lease."""
+_PING: Final = Release(Scope.CLUSTER, "", End.LOST)
+"""A question that changes nothing, and that every release answers."""
 
 log = logging.getLogger(__name__)
 
@@ -112,95 +111,65 @@ class Claims:
         self._deadlines = deadlines or Deadlines(Health())
         self._health = self._deadlines.health
         self._timing = self._health.timing
-        self._waits: dict[str, set[asyncio.Timeout]] = {}  # for the answers of those that may turn out to be silent
+        self._waits = Waits(lambda name: f"{name} did not answer another question")
         self._tasks: set[asyncio.Task[object]] = set()
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
-        self._done: dict[tuple[Scope, str], Release] = {}  # not told yet
-        self._telling_done: asyncio.TimerHandle | None = None
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
-        """What the first coordinator that answers says; when none does, twice, this node goes its own way.
+        """The verdict of the first coordinator that answers. If none does in two rounds, lead without a lease.
 
         A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more.
         """
-        if (claim.scope, claim.object) in self._done:
-            self._tell_done()
         if releasing := self._releasing.get((claim.scope, claim.object)):
-            # Else the claim would come first, be granted as a lease that is held, and that be released.
+            # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
             await asyncio.wait([releasing])
-        clock = asyncio.get_running_loop().time
-        began = clock() - claim.waited_s
-        if patient and (verdict := await self._ask_patiently(claim)):
-            return verdict
-        for answer_s in (self._timing.answer_s, self._timing.busy_answer_s):
+        began, ranked = _now() - claim.waited_s, self._coordinators(claim)
+        first, left_s = ranked[0], self._timing.busy_answer_s - self._silent_s(ranked[0])
+        if patient and left_s > 0 and not self.closed_s(first):
+            with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, ranked):
+                return await self._ask_or_report(first, claim, left_s)
+        for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
             ranked = self._coordinators(claim)
-            # Whoever leads by the word of one that is silent has told the next in rank since then.
+            # A leader that a silent coordinator chose has had this long to renew at the next in rank.
             told_s = min(self._silent_s(ranked[0]), GRACE_S)
             left = list(ranked)
             while left:
-                # Anew each time: while one was waited for, it was found out whether the others answer.
+                # Choose anew each time: during the last wait, the others were probed.
                 name = min(left, key=lambda name: self._silent_s(name) > 0)
                 left.remove(name)
-                late = self._deadlines.after(self._late_s, partial(self._look_ahead, name, ranked))
-                try:
-                    claim = replace(claim, second=name != ranked[0], waited_s=max(clock() - began, told_s))
-                    if answer_s == self._timing.answer_s:
-                        return await self._ask_first(name, claim)
-                    return await self._ask(name, claim, answer_s)
-                except (UnansweredError, ValueError) as error:
-                    log.debug("coordinator %s of %s: %s", name, claim.object, error)
-                finally:
-                    late.cancel()
+                claim = replace(claim, second=name != ranked[0], waited_s=max(_now() - began, told_s))
+                with suppress(UnansweredError, UnavailableError), self._probe_if_late(name, ranked):
+                    return await ask(name, claim)
         return Lead(escape=True)
 
     async def look(self, member: str, look: Look) -> bool | None:
-        """Whether a member that gives an object to this one is too slow; None when it does not say."""
-        is_lagging = self._health.is_lagging(asyncio.get_running_loop().time())
-        if is_lagging and look.rate:
-            return False
+        """Whether an uploader says that it is too slow; None if it does not answer."""
         try:
-            # One that still sends is alive, and its answer waits in the same queues as its bytes.
+            # An uploader that still sends is alive, and its answer waits in the same queues as its bytes.
             seen = await self._ask(member, look, self._timing.busy_answer_s if look.rate else self._timing.answer_s)
-        except (UnansweredError, ValueError):
+        except UnansweredError:
             return None
-        return seen.slow and not is_lagging if isinstance(seen, Seen) else None
+        return seen.slow if isinstance(seen, Seen) else None
 
     def hold(self, scope: Scope, object_name: str, offset: int) -> Lease:
         """A lease that was just granted, renewed from now on."""
         return Lease(self, scope, object_name, offset)
 
     def release(self, release: Release, *, renewed: bool = False) -> None:
-        """Give a lease back; a claim that is made afterwards arrives afterwards.
+        """End a lease. A later claim arrives after the release.
 
-        Of one that was never `renewed` only the coordinator knows that granted it: the first, unless that was silent.
+        A lease that was never `renewed` is known only to the coordinator that granted it: the first, unless silent.
         """
-        if release.end is End.DONE and release.small is None and not renewed:
-            self._done[release.scope, release.object] = release
-            if self._telling_done is None:
-                self._telling_done = asyncio.get_running_loop().call_later(DONE_LATE_S, self._tell_done)
-        else:
-            self._release(release, renewed=renewed)
-
-    def _tell_done(self) -> None:
-        assert self._telling_done is not None
-        self._telling_done.cancel()
-        done, self._done, self._telling_done = self._done, {}, None
-        for release in done.values():
-            self._release(release, renewed=False)
-
-    def _release(self, release: Release, *, renewed: bool) -> None:
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
-        task = self._releasing[key] = self.spawn(
-            self._tell_one(release, names[0]) if len(names) == 1 else self.tell(release, names)
-        )
+        task = self._releasing[key] = self.spawn(self.tell(release, names))
         task.add_done_callback(lambda done: self._releasing.get(key) is done and self._releasing.pop(key))
 
     async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
-        """Tell these, or the coordinator in charge and all that would be next: who goes leaves others that know.
+        """Send to these members, by default to the coordinator and all that would replace it.
 
-        Returns whom the first of them that answers has as the leader instead of this node, or "". If the others
-        counted as well, two leaders could each give way to the other.
+        Returns the other leader that the first of them to answer knows, or "". If the others counted as well, two
+        leaders could each give way to the other.
         """
         names = names or self._coordinators(word)
         # The next renewal waits for this one, so a dead coordinator must not hold it up until the lease expires.
@@ -209,21 +178,15 @@ class Claims:
         first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
         return first.leader if isinstance(first, Follow) else ""
 
-    async def _tell_one(self, release: Release, name: str) -> None:
-        with suppress(UnansweredError, ValueError):
-            await self._ask(name, release, self._timing.answer_s)
-
     def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Run something for as long as it takes, at most until `aclose`."""
+        """Run a coroutine in the background, at most until `aclose`."""
         task = asyncio.create_task(telling)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def aclose(self) -> None:
-        """Stop renewing; leases that are held are over soon."""
-        if self._telling_done is not None:
-            self._telling_done.cancel()
+        """Stop renewing. The leases that this node holds then expire."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -231,105 +194,74 @@ class Claims:
     async def _ask(
         self, name: str, question: Question | Look, answer_s: float, limit_s: float | None = None
     ) -> Verdict:
-        """Wait `answer_s` and the allowance for this agent's lag, but never more than `limit_s`."""
-        clock = asyncio.get_running_loop().time
-        began = clock()
+        """Wait `answer_s` and the allowance for this agent's lag, at most `limit_s`. Raises `UnansweredError`."""
+        began, limit_s = _now(), limit_s or answer_s + self._timing.allowance_s_max
         try:
             async with self._deadlines.timeout(answer_s):
-                limit_s = limit_s or answer_s + self._timing.allowance_s_max
-                answer = await self._members.ask(name, write(question), limit_s)
-        except TimeoutError:
-            raise UnansweredError(f"{name} did not answer within {clock() - began:.1f} s") from None
+                verdict = read_verdict(await self._members.ask(name, write(question), limit_s))
+        except (TimeoutError, UnansweredError, ValueError) as error:
+            log.debug("no answer from %s about %s after %.1f s: %r", name, question.object, _now() - began, error)
+            raise UnansweredError(name) from error
         if name != self.roster().me.name:
-            self._answers.note(clock() - began)
-        return read_verdict(answer)
+            self._answers.note(_now() - began)
+        return verdict
 
-    async def _ask_patiently(self, claim: Claim) -> Verdict | None:
-        """What the first coordinator says, also if it was late for other questions a moment ago."""
-        ranked = self._coordinators(claim)
-        name = ranked[0]
-        if self.closed_s(name) or (left_s := self._timing.busy_answer_s - self._silent_s(name)) <= 0:
-            return None
-        late = self._deadlines.after(self._late_s, partial(self._look_ahead, name, ranked))
+    async def _ask_or_report(self, name: str, question: Question, answer_s: float) -> Verdict:
+        """The same, but report a silent member. Raises `UnavailableError` as soon as it turns out to be unreachable."""
         try:
             async with self._until_unreachable(name):
-                return await self._ask(name, claim, left_s)
-        except UnavailableError:
-            return None
-        except (UnansweredError, ValueError):
-            self._note_silent(name, (), left_s)
-            return None
-        finally:
-            late.cancel()
-
-    async def _ask_first(self, name: str, question: Question) -> Verdict:
-        """Ask a member that may be silent; when it is, all who wait for it here go to the next at the same time.
-
-        Not when it has answered another since: then it is only this answer that did not come.
-        """
-        waits = self._waits.setdefault(name, set())
-        wait = asyncio.timeout(None)
-        waits.add(wait)
-        try:
-            async with wait, self._until_unreachable(name):
-                verdict = await self._ask(name, question, self._timing.answer_s)
-            self._waits.pop(name, None)
-            return verdict
-        except TimeoutError:
-            raise UnansweredError(f"{name} did not answer others") from None
-        except UnavailableError as error:
-            raise UnansweredError(f"{name} cannot be reached: {error}") from None
-        except (UnansweredError, ValueError):
-            waits.discard(wait)
-            self._note_silent(
-                name, self._waits.pop(name) if self._waits.get(name) is waits else (), self._timing.answer_s
-            )
+                return await self._ask(name, question, answer_s)
+        except UnansweredError:
+            if not self._health.silent_s(name, _now()):
+                self.spawn(self._ping_until_answered(name))
+            self._health.unanswered(name, _now() - answer_s)
             raise
-        finally:
-            waits.discard(wait)
-            if not waits and self._waits.get(name) is waits:
-                del self._waits[name]
 
-    def _note_silent(self, name: str, waits: Iterable[asyncio.Timeout], silent_s: float) -> None:
-        now = asyncio.get_running_loop().time()
-        if not self._health.silent_s(name, now):
-            self.spawn(self._listen_for(name))
-        self._health.unanswered(name, now - silent_s)
-        for wait in waits:
-            wait.reschedule(now)
+    async def _ask_briefly(self, name: str, question: Question) -> Verdict:
+        """The same for `answer_s`. If the member is silent, all that wait for it move on together.
 
-    def _look_ahead(self, late: str, ranked: list[str]) -> None:
-        """One is late: find out about the paths to all, and whether the others answer."""
-        others = [name for name in ranked if name != self.roster().me.name]
-        self._late([late, *(name for name in others if name != late)])
-        for name in others:
-            if not self._health.silent_s(name, asyncio.get_running_loop().time()) and name not in self._waits:
-                self.spawn(self._sound(name))
-
-    async def _sound(self, name: str) -> None:
-        """Find out whether a member answers."""
-        with suppress(UnansweredError, ValueError):
-            await self._ask_first(name, Release(Scope.CLUSTER, "", End.LOST))
-
-    async def _listen_for(self, name: str) -> None:
-        """Ask one that is silent until it answers: no claim waits for that."""
-        for _ in range(SILENT_TRIES_MAX):
+        They do not if it has answered one of them meanwhile: then only this answer was lost.
+        """
+        async with self._waits.of(name):
+            together = self._waits.by_name[name]
             try:
-                await self._ask(name, Release(Scope.CLUSTER, "", End.LOST), self._timing.busy_answer_s)
+                verdict = await self._ask_or_report(name, question, self._timing.answer_s)
+            except UnansweredError:
+                if self._waits.by_name.get(name) is together:
+                    self._waits.end(name)
+                raise
+            self._waits.by_name.pop(name, None)
+            return verdict
+
+    def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
+        """If one coordinator's answer is late, probe all of them, so that a pull waits for them only once."""
+
+        def probe() -> None:
+            others = [name for name in ranked if name != self.roster().me.name]
+            self._late([late, *(name for name in others if name != late)])
+            for name in others:
+                if not self._health.silent_s(name, _now()) and name not in self._waits.by_name:
+                    self.spawn(self._ping(name))
+
+        timing = self._timing
+        late_s = min(max(timing.late_factor * self._answers.usual_s, timing.answer_s / 5), timing.answer_s / 2)
+        return self._deadlines.after(late_s, probe)
+
+    async def _ping(self, name: str) -> None:
+        with suppress(UnansweredError, UnavailableError):
+            await self._ask_briefly(name, _PING)
+
+    async def _ping_until_answered(self, name: str) -> None:
+        for _ in range(SILENT_TRIES_MAX):
+            with suppress(UnansweredError):
+                await self._ask(name, _PING, self._timing.busy_answer_s)
                 break
-            except (UnansweredError, ValueError):
-                await asyncio.sleep(self._timing.reask_s - self._timing.busy_answer_s)
+            await asyncio.sleep(self._timing.reask_s - self._timing.busy_answer_s)
         self._health.answers_again(name)
 
-    @property
-    def _late_s(self) -> float:
-        """After how long an answer is late. Then all coordinators are probed, so a pull waits for them only once."""
-        timing = self._timing
-        return min(max(timing.late_factor * self._answers.usual_s, timing.answer_s / 5), timing.answer_s / 2)
-
     def _silent_s(self, name: str) -> float:
-        """For how long one has been silent, to this node's questions or as a peer; 0 for one that answers."""
-        return max(self._health.silent_s(name, asyncio.get_running_loop().time()), self.closed_s(name))
+        """For how long a member has been silent as a coordinator, or down as a peer; 0 if it answers."""
+        return max(self._health.silent_s(name, _now()), self.closed_s(name))
 
     def _coordinators(self, question: Question) -> list[str]:
         roster, key = self.roster(), question.object.encode()
@@ -362,3 +294,7 @@ class Lease:
         while True:
             self.rival = await self._claims.tell(Renewal(self._scope, self._object, self.progress()))
             await asyncio.sleep(RENEW_S)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -6,7 +6,11 @@
 - *Down*: a probe failed, or took far longer than another peer's. Until a probe succeeds, it is asked only if nothing
   else works.
 
-`mirror.peers.paths` sends the probes, `mirror.herd.claims` reports coordinators and `mirror.peers.ranking` downloads.
+`mirror.peers.paths` sends the probes, `mirror.peers.download` reports downloads and `mirror.herd.claims` coordinators.
+
+A rate alone says little: a whole rollout may wait for its registry, or share a slow network. So in a rollout the
+downloader asks the uploader, which is too slow only if it holds back bytes that it has, and other peers recently sent
+much more to one of the two. The floor rate applies where neither is known.
 
 An agent that gets little CPU reads its answers late, and the other nodes of a busy pool are usually just as late. So
 every deadline for a peer grows with the recent lag of this agent's own event loop (`allowance_s`). The idea is the
@@ -17,7 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final
 
 NEVER: Final = float("-inf")
@@ -27,7 +31,7 @@ FAILURES_IN_A_ROW: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The durations by which a peer is judged. Longer ones make a dead end cost more; shorter ones blame busy peers."""
+    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers."""
 
     lag_poll_s: float = 0.05
     """How often the event loop's lag is measured while something waits for a peer."""
@@ -57,10 +61,12 @@ class Timing:
     reprobe_s_max: float = 30.0
     """The pause between probes of a peer that is down doubles from the first to the second."""
 
+    trickle_s: float = 0.25
+    check_s: float = 0.5
+    """A download is first checked after `trickle_s`, then every `check_s`. That is more than twice the time for which
+    a reader lets bytes gather (`mirror.content.socket_to_file`), so bytes that stay unread mean a slow reader."""
     stall_s: float = 1.0
     """A download that received nothing for so long has its peer probed."""
-    trickle_s: float = 0.25
-    """A download that received less than a rate sample (64 KiB) in this time has its peer compared with another one."""
     slower_factor: float = 16.0
     sample_s_min: float = 0.5
     sample_s_max: float = 2.0
@@ -69,6 +75,21 @@ class Timing:
     """How long a peer that passed is not compared again: the reader is slow, or the peer is busy."""
     needed_s: float = 60.0
     """How long a peer may trickle without going down, once a request had no other source."""
+
+    rate_s: float = 1.5
+    slow_rates: int = 2
+    """A download is left when so many rates in a row, each measured for `rate_s`, were too low. One connection among
+    many on a full link has bad moments."""
+    pace_factor: float = 4.0
+    """A rate is too low when other peers send so many times as much. In a healthy rollout they differ by two at most.
+    Raising it keeps slow nodes at the head of a chain; lowering it makes nodes switch all the time."""
+    floor_bytes_s: float = 256_000
+    """The lowest rate if there is none to compare with. Raising it leaves more peers that are only busy."""
+    buffered_bytes: int = 1_000_000
+    """An uploader may be so far ahead without holding anything back: the bytes are in buffers on the way."""
+    fair_s: float = 5.0
+    """An uploader that sent another node enough so recently is not slow itself: the downloader that complains has a bad
+    path or a full link. Each downloader asks twice in that time."""
 
     answer_s: float = 0.5
     """How long a coordinator may take before the next in rank is asked. It is late after a fifth to a half of that."""
@@ -95,6 +116,29 @@ class Verdict(Enum):
     DOWN = "down"
 
 
+class Probe(IntEnum):
+    """The kinds of probe, by the bytes that each downloads. A larger one also shows what a smaller one does."""
+
+    CONNECT = 0
+    SAMPLE = 16 * 1024
+    """More than the largest packet (9,000 bytes), and small enough to arrive in a few round trips."""
+    COMPARE = 64 * 1024
+    """Downloaded from another peer too. A rate limiter often lets some tens of kilobytes pass at once."""
+
+
+@dataclass(slots=True)
+class Download:
+    """The evidence about one download: how many bytes `came` and when the last did, and the rate being measured."""
+
+    name: str
+    came: int = 0
+    moved_at: float = NEVER
+    rate_since: float | None = None
+    rate_from: int = 0
+    reader_was_slow: bool = False
+    slow_rates: int = 0
+
+
 @dataclass(slots=True)
 class _Down:
     reason: str
@@ -113,8 +157,11 @@ class Health:
         self._silent_since: dict[str, float] = {}
         self._avoided: dict[str, tuple[float, str]] = {}  # until when, and why
         self._needed_until: dict[str, float] = {}
+        self._probed_at: dict[tuple[str, int], float] = {}  # by name and size
         self._down_in_a_row = 0
-        self._swept_at = NEVER
+        self._swept_at = self._fair_at = self._slow_until = NEVER
+        self.pace = 0.0
+        """Bytes a second of this node's recent downloads, weighted towards the last; 0 if there were none."""
 
     def verdict(self, name: str, now: float) -> Verdict:
         """The verdict on a peer."""
@@ -142,6 +189,15 @@ class Health:
 
     # Probes.
 
+    def start_probe(self, name: str, size: int, now: float) -> bool:
+        """Whether a probe is due, which then counts as started. It is not due just after an equal or larger one."""
+        self._sweep(now)
+        pause_s = self.timing.recompare_s if size == Probe.COMPARE else self.timing.reprobe_s_min
+        if any(now - self._probed_at.get((name, kind), NEVER) < pause_s for kind in (size, *Probe) if kind >= size):
+            return False
+        self._probed_at[name, size] = now
+        return True
+
     def probe_passed(self, name: str) -> None:
         """The peer is not down."""
         self._down.pop(name, None)
@@ -155,7 +211,7 @@ class Health:
 
     def probe_trickled(self, name: str, reason: str, began_at: float, now: float) -> None:
         """A sample took longer than `sample_s`. That is still good enough from a peer that is `needed`."""
-        if self.is_needed(name, now):
+        if self._is_needed(name, now):
             self.probe_passed(name)
         else:
             self._go_down(name, reason, began_at, trickles=True, failures=1)
@@ -177,10 +233,6 @@ class Health:
         self._needed_until[name] = now + self.timing.needed_s
         if self.trickles(name):
             self.probe_passed(name)
-
-    def is_needed(self, name: str, now: float) -> bool:
-        """Whether a recent request had no other source."""
-        return now < self._needed_until.get(name, NEVER)
 
     def down(self) -> dict[str, str]:
         """The peers that are down, each with the reason."""
@@ -223,6 +275,42 @@ class Health:
 
     # Downloads.
 
+    def progressed(self, download: Download, came: int, now: float) -> Probe | None:
+        """So many bytes have come. Returns the probe that the peer has to pass, if it has the whole blob."""
+        is_first = download.moved_at == NEVER
+        if is_first or came != download.came:
+            download.came, download.moved_at = came, now
+        if is_first and came < Probe.COMPARE and not self._is_needed(download.name, now):
+            return Probe.COMPARE
+        if now - download.moved_at < self.timing.stall_s + self.allowance_s(now):
+            return None
+        download.moved_at = float("inf")  # one probe for each stall: the reader may have stopped
+        return Probe.SAMPLE
+
+    def rate(self, download: Download, now: float, *, reader_is_slow: bool, can_ask: bool) -> float | None:
+        """The rate to judge, once every `rate_s`. There is none if the reader or this agent may have caused it.
+
+        A lagging agent blames only an uploader that neither sends nor answers.
+        """
+        download.reader_was_slow |= reader_is_slow
+        if download.rate_since is None or now - download.rate_since < self.timing.rate_s:
+            return None
+        rate, counts = (download.came - download.rate_from) / (now - download.rate_since), not download.reader_was_slow
+        download.rate_since, download.rate_from, download.reader_was_slow = now, download.came, False
+        if self.is_lagging(now) and (rate or not can_ask):
+            download.slow_rates, counts = 0, False
+        return rate if counts else None
+
+    def measured(self, rate: float) -> None:
+        """A download in a rollout had this rate."""
+        self.pace = (self.pace + rate) / 2 if self.pace else rate
+
+    def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
+        """Whether to end a download. `says_slow` is the uploader's answer (`too_slow`), or None if there was none."""
+        is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
+        download.slow_rates = download.slow_rates + 1 if is_slow else 0
+        return download.slow_rates >= self.timing.slow_rates
+
     def download_failed(self, name: str, reason: str, now: float, *, corrupt: bool = False) -> None:
         """A download from the peer was refused, broke off, was abandoned as too slow, or was `corrupt`."""
         self._sweep(now)
@@ -235,6 +323,26 @@ class Health:
         until, reason = self._avoided.get(name, (NEVER, ""))
         return (until - now, reason) if until > now else (0.0, "")
 
+    # This node as an uploader.
+
+    def too_slow(self, ahead: float, rate: float, their_pace: float, now: float) -> bool:
+        """Whether a downloader should leave this node, which sends at `rate` and has `ahead` more bytes."""
+        timing, pace = self.timing, max(self.pace, their_pace)
+        if rate >= (pace / timing.pace_factor if pace else timing.floor_bytes_s):
+            self._fair_at = now
+            return False
+        holds_back = ahead > rate * timing.rate_s + timing.buffered_bytes
+        if holds_back and now - self._fair_at > timing.fair_s:
+            self._slow_until = now + timing.avoid_s
+        return holds_back
+
+    def is_slow_itself(self, now: float) -> bool:
+        """Whether to send new downloaders elsewhere. Otherwise all that leave slow nodes meet at other slow nodes."""
+        return now < self._slow_until
+
+    def _is_needed(self, name: str, now: float) -> bool:
+        return now < self._needed_until.get(name, NEVER)
+
     def _go_down(self, name: str, reason: str, began_at: float, *, trickles: bool, failures: int) -> None:
         before = self._down.get(name) or _Down("", began_at, trickles, 0)
         self._down[name] = _Down(reason, before.since, trickles, before.failures + failures)
@@ -244,3 +352,4 @@ class Health:
             self._swept_at = now
             self._avoided = {name: avoided for name, avoided in self._avoided.items() if avoided[0] > now}
             self._needed_until = {name: until for name, until in self._needed_until.items() if until > now}
+            self._probed_at = {key: at for key, at in self._probed_at.items() if now - at < self.timing.recompare_s}

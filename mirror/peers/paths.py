@@ -20,64 +20,39 @@ import logging
 import random
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol
+from functools import partial
+from typing import TYPE_CHECKING
 
 from mirror.errors import UnavailableError
 from mirror.peers.connection import CONNECT_S, UnreachableError
-from mirror.peers.deadlines import Deadlines
-from mirror.peers.health import NEVER, Health
+from mirror.peers.deadlines import Deadlines, Waits
+from mirror.peers.download import Answer, DownloadWatch
+from mirror.peers.health import NEVER, Health, Probe
 from mirror.peers.hedging import Patience
-from mirror.peers.sample import SAMPLE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from mirror.peers.deadlines import Deadline
-
-KNOCK_BYTES: Final = 0
-"""The size of a probe that only connects."""
-RATE_BYTES: Final = 64 * 1024
-"""The sample by which peers are compared. A rate limiter often lets some tens of kilobytes pass at once."""
 
 log = logging.getLogger("mirror.peers")
 
 
-class Answer(Protocol):
-    """The body of a peer's response, while it is downloaded."""
-
-    @property
-    def came(self) -> int:
-        """How many bytes have arrived."""
-        ...
-
-    @property
-    def over(self) -> bool:
-        """Whether the download has ended."""
-        ...
-
-    def cut(self) -> None:
-        """End the download here."""
-        ...
-
-
 @dataclass(slots=True, eq=False)
 class _Path:
-    """The probing of one peer: the sample's `size`, the running `probe`, and the `watch` that repeats it.
+    """A peer that is being probed: the sample's `size`, the running `probe`, and the `watch` that repeats it.
 
-    The downloads in `doubted` have stalled or trickle, and are cut if the probe fails.
+    `cuts` end the downloads that have stalled or trickle, and are called if the probe fails.
     """
 
-    size: int = 0
-    compared_at: float = NEVER
-    probed_at: float = NEVER
-    doubted: list[Answer] = field(default_factory=list)
+    name: str
+    size: int
+    watch: asyncio.Task[None] = field(init=False)
     probe: asyncio.Task[None] | None = None
-    watch: asyncio.Task[None] | None = None
+    probed_at: float = NEVER
     deadline: Deadline | None = None
-
-
-class _TrickleError(UnavailableError):
-    """A sample took far longer than another peer's."""
+    cuts: list[Callable[[str], None]] = field(default_factory=list)
 
 
 class Paths:
@@ -99,10 +74,9 @@ class Paths:
         self._fetch_sample = fetch_sample
         self._members = members
         self._paths: dict[str, _Path] = {}
-        self._waits: dict[str, set[asyncio.Timeout]] = {}
-        self._questions: dict[str, set[asyncio.Timeout]] = {}
+        self._requests = Waits(self.health.reason)
+        self._questions = Waits(self.health.reason)
         self._answers = Patience()
-        self._swept_at = NEVER
 
     async def aclose(self) -> None:
         """Stop probing."""
@@ -146,23 +120,17 @@ class Paths:
 
     def knock(self, names: Iterable[str]) -> None:
         """Check in the background whether these peers accept connections."""
-        self.look(names, KNOCK_BYTES)
+        self.look(names, Probe.CONNECT)
 
-    def look(self, names: Iterable[str], size: int = SAMPLE_BYTES) -> None:
+    def look(self, names: Iterable[str], size: int = Probe.SAMPLE) -> None:
         """Probe these peers in the background, except those that are being probed or just were."""
-        now, forget_s = _now(), self._timing.forget_s
-        if now - self._swept_at > forget_s:
-            self._swept_at = now
-            self._paths = {
-                name: path for name, path in self._paths.items() if path.watch or now - path.probed_at < forget_s
-            }
         for name in names:
-            path = self._paths.setdefault(name, _Path())
-            if path.watch is not None:
+            is_due = self.health.start_probe(name, size, _now())
+            if path := self._paths.get(name):
                 path.size = max(path.size, size)
-            elif size > path.size or now - path.probed_at >= self._timing.reprobe_s_min:
-                path.size = size
-                path.watch = asyncio.create_task(self._watch(name, path))
+            elif is_due:
+                path = self._paths[name] = _Path(name, size)
+                path.watch = asyncio.create_task(self._watch(path))
 
     @asynccontextmanager
     async def waiting(self, name: str, others: Callable[[], Sequence[str]]) -> AsyncGenerator[None, None]:
@@ -173,198 +141,129 @@ class Paths:
         if reason := self.health.reason(name):
             raise UnavailableError(reason)
         began = _now()
-        late = self.deadlines.after(self.late_s, lambda: self.look([name, *others()]))
-        try:
-            async with self._wait(self._waits, name):
+        with self.deadlines.after(self.late_s, lambda: self.look([name, *others()])):
+            async with self._requests.of(name):
                 yield
-        finally:
-            late.cancel()
         self._answers.note(_now() - began)
         self.health.responded()
 
-    @asynccontextmanager
-    async def until_unreachable(self, name: str) -> AsyncGenerator[None, None]:
+    def until_unreachable(self, name: str) -> AbstractAsyncContextManager[None]:
         """Wraps the wait for a coordinator. Raises `UnavailableError` only if it accepts no connection."""
-        async with self._wait(self._questions, name):
-            yield
+        return self._questions.of(name)
 
-    def carries(self, name: str, answer: Answer) -> None:
-        """Watch a download from a complete holder, and cut it if the holder goes down."""
-        if answer.over:
-            return
-        loop = asyncio.get_running_loop()
-        loop.call_later(self._timing.stall_s, self._check_progress, name, answer, answer.came, False)
-        loop.call_later(self._timing.trickle_s, self._check_rate, name, answer)
+    def carries(self, name: str, answer: Answer, *, complete: bool = True) -> DownloadWatch:
+        """Watch a download. Only a peer whose blob is `complete` is probed: another may wait for bytes itself."""
+        return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 
     async def reopen(self, names: Iterable[str]) -> bool:
         """Probe these peers now, for a request that has no other source. Returns whether one of them can be asked."""
-        paths, now = {name: self._paths.setdefault(name, _Path()) for name in names}, _now()
-        for name in paths:
+        names, now = list(names), _now()
+        for name in names:
             self.health.needed(name, now)
-        probes = [
-            self._probe(name, path, SAMPLE_BYTES, self._timing.late_s_max)
-            for name, path in paths.items()
-            if self.health.reason(name) and (path.probe or now - path.probed_at >= self._timing.reprobe_s_min)
-        ]
-        if probes:
-            await asyncio.wait(probes)
-        return any(not self.health.reason(name) for name in paths)
+        paths = [path for name, path in self._paths.items() if name in names and self.health.reason(name)]
+        due = [path for path in paths if path.probe or now - path.probed_at >= self._timing.reprobe_s_min]
+        await asyncio.gather(*(self._probe(path, Probe.SAMPLE, self._timing.late_s_max) for path in due))
+        return not all(map(self.health.reason, names))
 
-    @asynccontextmanager
-    async def _wait(self, all_waits: dict[str, set[asyncio.Timeout]], name: str) -> AsyncGenerator[None, None]:
-        waits = all_waits.setdefault(name, set())
-        wait = asyncio.timeout(None)
-        waits.add(wait)
-        try:
-            async with wait:
-                yield
-        except TimeoutError:
-            if not wait.expired():
-                raise
-            raise UnavailableError(self.health.reason(name)) from None
-        finally:
-            waits.discard(wait)
-            if not waits and all_waits.get(name) is waits:
-                del all_waits[name]
+    def _doubt(self, name: str, probe: Probe, cut: Callable[[str], None]) -> None:
+        self.look([name], probe)
+        if reason := self.health.reason(name):
+            cut(reason)
+        elif path := self._paths.get(name):
+            path.cuts.append(cut)
 
-    def _check_progress(self, name: str, answer: Answer, before: int, was_probed: bool) -> None:
-        """Probe only once for each stall: the reader may have stopped."""
-        if answer.over:
-            return
-        came = answer.came
-        stalled = came == before
-        if stalled and not was_probed:
-            self._doubt(name, answer, SAMPLE_BYTES)
-        asyncio.get_running_loop().call_later(self._timing.stall_s, self._check_progress, name, answer, came, stalled)
-
-    def _check_rate(self, name: str, answer: Answer) -> None:
-        now, path = _now(), self._paths.get(name) or _Path()
-        if answer.over or answer.came >= RATE_BYTES or self.health.is_needed(name, now):
-            return
-        if self.health.reason(name) or path.watch or now - path.compared_at >= self._timing.recompare_s:
-            self._doubt(name, answer, RATE_BYTES)
-            self._paths[name].compared_at = now
-
-    def _doubt(self, name: str, answer: Answer, size: int) -> None:
-        """Cut a download if its peer is down, or fails a probe."""
-        self.look([name], size)
-        path = self._paths[name]
-        if self.health.reason(name):
-            answer.cut()
-        elif path.watch is not None:
-            path.doubted.append(answer)
-
-    async def _watch(self, name: str, path: _Path) -> None:
+    async def _watch(self, path: _Path) -> None:
         """Probe a peer until it passes."""
-        timing, health = self._timing, self.health
-        pause_s, passed = timing.reprobe_s_min, -1
+        name, timing, health = path.name, self._timing, self.health
+        pause_s, size = timing.reprobe_s_min, -1
         try:
-            while passed < path.size:  # a larger sample may be requested meanwhile
-                passed = path.size
-                within_s = None if passed == RATE_BYTES else timing.probe_factor * self.late_s
-                await asyncio.wait([self._probe(name, path, passed, within_s, self.late_s)])
-                if health.reason(name):
-                    break
+            while size < path.size and not health.reason(name):  # a larger sample may be requested meanwhile
+                size = path.size
+                within_s = None if size == Probe.COMPARE else timing.probe_factor * self.late_s
+                await self._probe(path, size, within_s, self.late_s)
             failed_at = _now()
             # After a timeout, try again at once with more time. When a rollout starts, links are full and nodes are
             # busy, and each moment in which such a peer is down can cost a copy from the registry.
             if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
-                await asyncio.wait([self._probe(name, path, path.size, timing.reprobe_s_min, counts=False)])
+                await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
             while health.reason(name):
                 await asyncio.sleep(failed_at + pause_s - _now())
-                await asyncio.wait([self._probe(name, path, path.size, timing.probe_s_max)])
+                await self._probe(path, path.size, timing.probe_s_max)
                 failed_at, pause_s = _now(), min(2 * pause_s, timing.reprobe_s_max)
         finally:
-            path.watch = None
-            path.doubted.clear()
+            del self._paths[name]
 
-    def _probe(
-        self,
-        name: str,
-        path: _Path,
-        size: int,
-        within_s: float | None,
-        connect_s: float = CONNECT_S,
-        *,
-        counts: bool = True,
-    ) -> asyncio.Task[None]:
-        """The running probe of a peer, or a new one: a sample `within_s`, then for `RATE_BYTES` a comparison."""
-
-        async def probe() -> None:
-            began = path.probed_at = _now()
-            was_down = bool(self.health.reason(name))
-            try:
-                if within_s is not None:
-                    async with self.deadlines.timeout(within_s) as path.deadline:
-                        await self._fetch_sample(name, min(size, SAMPLE_BYTES), connect_s)
-                    path.deadline = None
-                if size == RATE_BYTES:
-                    await self._compare(name, connect_s)
-            except TimeoutError:
-                if size == SAMPLE_BYTES:
-                    path.size = RATE_BYTES  # large packets are lost, or it is slow
-                self.health.probe_failed(name, f"it did not answer within {_now() - began:.1f} s", began, counts=counts)
-            except _TrickleError as error:
-                self.health.probe_trickled(name, str(error), began, _now())
-            except UnavailableError as error:
-                self.health.probe_failed(name, str(error), began, counts=counts)
-                if isinstance(error, UnreachableError):
-                    _end(self._questions.pop(name, ()))
-            else:
-                self.health.probe_passed(name)
-            finally:
-                path.probe = path.deadline = None
-            self._apply(name, path, was_down=was_down)
-
+    async def _probe(
+        self, path: _Path, size: int, within_s: float | None, connect_s: float = CONNECT_S, *, counts: bool = True
+    ) -> None:
+        """Wait for the running probe of a peer, or for a new one."""
         if path.probe is None:
-            path.probe = asyncio.create_task(probe())
-        return path.probe
+            path.probe = asyncio.create_task(self._run_probe(path, size, within_s, connect_s, counts=counts))
+        await asyncio.wait([path.probe])
 
-    def _apply(self, name: str, path: _Path, *, was_down: bool) -> None:
+    async def _run_probe(
+        self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
+    ) -> None:
+        """Download a sample `within_s`, and then compare if `size` asks for it."""
+        name, health = path.name, self.health
+        began = path.probed_at = _now()
+        was_down = bool(health.reason(name))
+        try:
+            if within_s is not None:
+                async with self.deadlines.timeout(within_s) as path.deadline:
+                    await self._fetch_sample(name, min(size, Probe.SAMPLE), connect_s)
+            if size == Probe.COMPARE and (reason := await self._compare(name, connect_s)):
+                health.probe_trickled(name, reason, began, _now())
+            else:
+                health.probe_passed(name)
+        except TimeoutError:
+            if size == Probe.SAMPLE:
+                path.size = Probe.COMPARE  # large packets are lost, or it is slow
+            health.probe_failed(name, f"it did not answer within {_now() - began:.1f} s", began, counts=counts)
+        except UnavailableError as error:
+            health.probe_failed(name, str(error), began, counts=counts)
+            if isinstance(error, UnreachableError):
+                self._questions.end(name)
+        finally:
+            path.probe = path.deadline = None
+        self._apply(path, was_down=was_down)
+
+    def _apply(self, path: _Path, *, was_down: bool) -> None:
         """Log a changed verdict, and end whatever waits for a peer that is down."""
-        reason = self.health.reason(name)
-        if not reason:
-            if was_down:
-                log.info("peer %s can be reached again", name)
-            return
-        if not was_down and self.health.trickles(name):
-            log.warning("peer %s sends next to nothing, and is not asked until it recovers: %s", name, reason)
-        elif not was_down:
-            log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
-        _end(self._waits.pop(name, ()))
-        for answer in path.doubted:
-            answer.cut()
-        path.doubted.clear()
+        name = path.name
+        if reason := self.health.reason(name):
+            if not was_down and self.health.trickles(name):
+                log.warning("peer %s sends next to nothing, and is not asked until it recovers: %s", name, reason)
+            elif not was_down:
+                log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
+            self._requests.end(name)
+            while path.cuts:
+                path.cuts.pop()(reason)
+        elif was_down:
+            log.info("peer %s can be reached again", name)
 
-    async def _compare(self, name: str, connect_s: float) -> None:
-        """Download the larger sample in a time that another peer's sample sets. Raises `_TrickleError`."""
+    async def _compare(self, name: str, connect_s: float) -> str:
+        """Download the larger sample in a time that another peer's sample sets. Returns why that failed, or ""."""
         others = [other for other in self._members() if other != name and not self.health.reason(other)]
         other = random.Random().choice(others) if others else None  # noqa: S311 - any will do
         began = _now()
 
-        async def set_limit(deadline: Deadline, other: str) -> None:
-            with suppress(UnavailableError):
-                await self._fetch_sample(other, RATE_BYTES, connect_s)
-                deadline.change(self.health.sample_s(_now() - began))
+        async def set_limit(deadline: Deadline) -> None:
+            if other is not None:
+                with suppress(UnavailableError):
+                    await self._fetch_sample(other, Probe.COMPARE, connect_s)
+                    deadline.change(self.health.sample_s(_now() - began))
 
-        setting = None
-        try:
+        with suppress(TimeoutError):
             async with self.deadlines.timeout(self._timing.sample_s_max) as deadline:
-                if other is not None:
-                    setting = asyncio.create_task(set_limit(deadline, other))
-                await self._fetch_sample(name, RATE_BYTES, connect_s)
-        except TimeoutError:
-            little = f"it sent too little in {_now() - began:.1f} s"
-            raise _TrickleError(little if other is None else f"{little}, and {other} enough") from None
-        finally:
-            if setting is not None:
-                setting.cancel()
+                setting = asyncio.create_task(set_limit(deadline))
+                try:
+                    await self._fetch_sample(name, Probe.COMPARE, connect_s)
+                    return ""
+                finally:
+                    setting.cancel()
+        return f"it sent too little in {_now() - began:.1f} s" + (f", and {other} enough" if other else "")
 
 
 def _now() -> float:
     return asyncio.get_running_loop().time()
-
-
-def _end(waits: Iterable[asyncio.Timeout]) -> None:
-    for wait in waits:
-        wait.reschedule(_now())

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from mirror.errors import UnavailableError
+    from mirror.peers.download import AskUploader
     from mirror.peers.headers import Load
 
 AVOID_S: Final = TIMING.avoid_s
@@ -38,11 +39,11 @@ SWEEP_S: Final = 60.0
 
 @dataclass(slots=True)
 class Search:
-    """Holders are asked in turn, and whom they name, in one `zone` or (None) wherever that is, for a client that has
-    waited for `waited_s` before while others had something to give.
+    """One search for a holder, in one `zone` or (None) in any, for a client that has already waited for `waited_s`.
 
-    Those that broke off or did not answer are `lost`, those that have nothing for this node `absent`, and those that
-    have nothing yet `barren`. The search ends at one that wants the object to be taken `in_pieces`.
+    The search records the peers that broke off or did not answer (`lost`), have nothing for this node (`absent`), or
+    have nothing yet (`barren`). It ends at a peer that serves the blob only `in_pieces`. `ask_uploader` lets the
+    download's watcher ask the peer whether it is too slow.
     """
 
     zone: str | None = None
@@ -51,6 +52,7 @@ class Search:
     absent: set[str] = field(default_factory=set)
     barren: set[str] = field(default_factory=set)
     in_pieces: Holder | None = None
+    ask_uploader: AskUploader | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import Response
 from starlette.routing import Route
 
+from mirror.peers.health import Probe
+
 if TYPE_CHECKING:
     from starlette.requests import Request
 
 PATH: Final = "/-/sample"
-SAMPLE_BYTES: Final = 16 * 1024
-"""More than the largest packets have (9,000 bytes), and little enough to arrive in a few round trips."""
+SAMPLE_BYTES: Final = Probe.SAMPLE.value
 SAMPLE_BYTES_MAX: Final = 1024 * 1024
 
 _NUMBER = re.compile(r"\d{1,7}", re.ASCII)

@@ -25,6 +25,7 @@ from mirror.errors import (
     NotYetError,
     RefusedError,
     SourceError,
+    TooSlowError,
     UnavailableError,
 )
 from mirror.oci import Descriptor, Digest, Kind
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from mirror.cluster.members import Holder, Index
     from mirror.content.source import Body, Request, Source
     from mirror.oci import Repository
+    from mirror.peers.download import AskUploader, DownloadWatch
     from mirror.peers.mac import PeerMac
     from mirror.peers.ranking import PeerRanking
     from mirror.peers.tls import PeerTls
@@ -162,7 +164,7 @@ class Peers:
         began = clock()
 
         def ask(holder: Holder) -> Awaitable[Content]:
-            return self.open_at(holder, request, search.waited_s + clock() - began)
+            return self.open_at(holder, request, search.waited_s + clock() - began, search.ask_uploader)
 
         # What is verified first is here when it is answered, and would come twice, be it from another zone.
         hedges = request.hashes and request.kind is Kind.BLOB
@@ -303,7 +305,7 @@ class Peers:
         On a new connection: an idle one does not tell a peer that is busy from one that is gone. Raises
         `UnavailableError`.
         """
-        answer = await self._ask_directly("GET", holder, f"{SAMPLE_PATH}?bytes={size}", {}, connect_s)
+        answer = await self._ask_directly("GET", holder, f"{SAMPLE_PATH}?bytes={size:d}", {}, connect_s)
         arrived = 0
         try:
             async with aclosing(read_chunks(answer)) as chunks:
@@ -324,40 +326,42 @@ class Peers:
         else:
             await self._client.knock(holder.url, connect_s)
 
-    async def open_at(self, holder: Holder, request: Request, waited_s: float = 0.0) -> Content:
+    async def open_at(
+        self, holder: Holder, request: Request, waited_s: float = 0.0, ask_uploader: AskUploader | None = None
+    ) -> Content:
         """Open the digest at exactly this peer. Raises `SourceError`."""
+        watch = None
 
         async def open_part(part: Request) -> Content:
+            nonlocal watch
             answer = await self._ask("GET", holder, part, waited_s)
             try:
-                descriptor, positions, _ = read_head(part, answer)
-                if len(positions or ()) != answer.length and answer.status != 416:
-                    raise UnavailableError("the peer sent more than the requested range")
-                return self._content(holder, answer, descriptor, positions)
+                content = self._content(holder, part, answer)
             except SourceError:
                 await answer.aclose()
                 raise
+            watch = self.paths.carries(holder.target.name, answer, complete=content.source == "peer")
+            watch.positions, watch.ask_uploader = content.positions or range(0), ask_uploader
+            return content
 
         content = await open_verified(open_part, request)
         if isinstance(content.body, MemoryBody):
             self._fetched(holder.zone, len(content.body.data))
             return content
-        content.body = content.stream = PeerBody(
-            content.body, holder, self._ranking, self._fetched, lambda error: self._note(holder, request, error)
-        )
+        note = partial(self._note, holder, request)
+        content.body = content.stream = PeerBody(content.body, holder, self._ranking, self._fetched, note, watch=watch)
         return content
 
-    def _content(
-        self, holder: Holder, answer: PeerResponse, descriptor: Descriptor, positions: range | None
-    ) -> Content:
-        """What a peer gives. Raises `NotFoundError` when its bytes would come from this node itself."""
+    def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
+        """Read a response's head. Raises `NotFoundError` if its bytes would come from this node itself."""
+        descriptor, positions, _ = read_head(request, answer)
+        if len(positions or ()) != answer.length and answer.status != 416:
+            raise UnavailableError("the peer sent more than the requested range")
         lineage = (holder.target.name, *read_names(answer.headers.get(LINEAGE_HEADER), LINEAGE_MAX))
         if self._index.me().name in lineage or len(lineage) > LINEAGE_MAX:
             raise NotFoundError(f"{holder.target.name} has its bytes from this node, or from very far")
         givers = read_names(answer.headers.get(GIVERS_HEADER), LINEAGE_MAX) or lineage[:1]
         source = "peer" if answer.headers.get(SOURCE_HEADER, "store") == "store" else "peer_in_flight"
-        if source == "peer":  # the others may have to wait for bytes themselves
-            self.paths.carries(holder.target.name, answer)
         return Content(
             descriptor,
             positions,
@@ -489,7 +493,10 @@ async def _let_go(answer: Content | Descriptor) -> None:
 
 
 class PeerBody(ObservedBody):
-    """Counts a transfer against its holder while it lasts, and its bytes; tells when the holder breaks off."""
+    """A download from a peer (a `mirror.content.source.Stream`). It counts as that peer's load until it is closed.
+
+    `note` records a failure. If the `watch` cut the download, the body raises `TooSlowError`.
+    """
 
     def __init__(
         self,
@@ -498,12 +505,15 @@ class PeerBody(ObservedBody):
         ranking: PeerRanking,
         fetched: Callable[[str, int], None],
         note: Callable[[UnavailableError], UnavailableError],
+        *,
+        watch: DownloadWatch | None = None,
     ) -> None:
         super().__init__(body)
         self._holder = holder
         self._ranking = ranking
         self._fetched = fetched
         self._note = note
+        self._watch = watch
         self._open = True
         self.left = False
         ranking.begin(holder)
@@ -513,22 +523,32 @@ class PeerBody(ObservedBody):
 
     @property
     def came(self) -> int:
-        """See `mirror.content.source.Stream`."""
+        """See `Stream`."""
         return self._body.came if isinstance(self._body, PeerResponse) else self.taken
 
     def leave(self) -> None:
-        """Let it break off here, which is not the holder's fault."""
+        """See `Stream`."""
         if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be another's
             self.left = True
             self._body.cut()
 
+    def leave_if_slow(self) -> None:
+        """See `Stream`."""
+        if self._watch is not None:
+            self._watch.judge_rate(lambda: self._piece)
+
     def broke_off(self, error: UnavailableError) -> None:
-        if not self.left:
-            raise self._note(error) from error
+        if self.left:
+            return
+        if self._watch is not None and (slow := self._watch.error):
+            raise TooSlowError(str(self._note(slow)), hopeless=slow.hopeless) from error
+        raise self._note(error) from error
 
     async def aclose(self) -> None:
         """Release the connection."""
         if self._open:
             self._open = False
             self._ranking.end(self._holder)
+            if self._watch is not None:
+                self._watch.close()
             await super().aclose()

@@ -13,7 +13,7 @@ import pytest
 from gossip import UnansweredError
 from mirror.cluster.roster import Place, Roster
 from mirror.herd import Claims, Coordinator, Pace
-from mirror.herd.claims import ANSWER_S, DONE_LATE_S, LATE_ANSWER_S, SILENT_S, YOUNG_S
+from mirror.herd.claims import ANSWER_S, LATE_ANSWER_S, SILENT_S, YOUNG_S
 from mirror.herd.leases import AGAIN_S, DONE_S, RENEW_S, RENEWED_S
 from mirror.herd.messages import Claim, End, Follow, Lead, Look, Question, Release, Renewal, Scope, Wait, read_question
 from mirror.peers.connection import UnreachableError
@@ -362,21 +362,6 @@ def test_of_two_leaders_that_different_coordinators_made_only_one_gives_way():
     play(scene)
 
 
-def test_the_ends_of_short_leases_are_told_later_and_before_the_next_claim() -> None:
-    async def scene(town: Town) -> None:
-        claims = town.claims("bob")
-        for pause_s in (0.0, 2 * DONE_LATE_S):
-            assert await claims.claim(CLAIM) == Lead()
-            claims.hold(Scope.CLUSTER, OBJECT, 0).end(End.DONE)
-            await asyncio.sleep(DONE_LATE_S / 2)
-            assert await town.claims("cyd").claim(CLAIM) == Follow("bob")
-            await asyncio.sleep(pause_s)
-        told = [(member, type(word)) for member, _, word in town.heard]
-        assert told == [("bob", Claim), ("cyd", Claim), ("bob", Release)] * 2
-
-    play(scene)
-
-
 def test_a_starved_agent_waits_for_a_coordinator_that_is_as_busy_as_itself():
     async def scene(town):
         assert await town.claims("ann").claim(CLAIM) == Lead()
@@ -390,18 +375,14 @@ def test_a_starved_agent_waits_for_a_coordinator_that_is_as_busy_as_itself():
     play(scene)
 
 
-def test_a_starved_agent_leaves_no_uploader_that_still_sends():
+def test_a_starved_agent_waits_for_the_answer_of_a_busy_uploader():
     async def scene(town):
-        claims, trickle = town.claims("ann"), Look(OBJECT, 0, 1000.0, 0.0)
-        assert await claims.look("bob", trickle) is True
+        claims = town.claims("ann")
         town.busy_s = 2 * LATE_ANSWER_S
         starve(0.1)
-        await claims.claim(CLAIM)
-        assert await claims.look("bob", trickle) is False
-        assert await claims.look("bob", replace(trickle, rate=0.0)) is False, "it answers, and may be hashing the blob"
+        assert await claims.look("bob", Look(OBJECT, 0, 0.0, 0.0)) is True
         town.gone.add("bob")
-        assert await claims.look("bob", replace(trickle, rate=0.0)) is None
-        await claims.aclose()
+        assert await claims.look("bob", Look(OBJECT, 0, 0.0, 0.0)) is None
 
     play(scene)
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from mirror.content.throughput import FLOOR_BYTES_S
 from mirror.herd import Pace
 from mirror.herd.messages import Look
-from mirror.herd.pace import AHEAD_BYTES, FAIR_S, SLOW_S
+from mirror.peers.health import TIMING
 
 MEGABYTE = 1e6
 WHOLE = float("inf")
@@ -39,35 +38,35 @@ def test_a_giver_that_only_waits_itself_is_not_left() -> None:
 
 
 def test_what_is_in_buffers_on_its_way_is_not_held_back() -> None:
-    assert not Giver(AHEAD_BYTES, pace=60 * MEGABYTE).is_left(0.0)
-    assert Giver(AHEAD_BYTES + 1, pace=60 * MEGABYTE).is_left(0.0)
+    assert not Giver(TIMING.buffered_bytes, pace=60 * MEGABYTE).is_left(0.0)
+    assert Giver(TIMING.buffered_bytes + 1, pace=60 * MEGABYTE).is_left(0.0)
 
 
 def test_in_a_slow_network_nobody_is_left() -> None:
     assert not Giver(WHOLE, pace=MEGABYTE).is_left(MEGABYTE / 2, pace=MEGABYTE)
-    assert not Giver(WHOLE, pace=FLOOR_BYTES_S / 2).is_left(FLOOR_BYTES_S / 4)
+    assert not Giver(WHOLE, pace=TIMING.floor_bytes_s / 2).is_left(TIMING.floor_bytes_s / 4)
 
 
 def test_where_nothing_is_known_of_others_the_floor_rate_decides() -> None:
-    assert Giver(WHOLE).is_left(FLOOR_BYTES_S - 1)
-    assert not Giver(WHOLE).is_left(FLOOR_BYTES_S)
+    assert Giver(WHOLE).is_left(TIMING.floor_bytes_s - 1)
+    assert not Giver(WHOLE).is_left(TIMING.floor_bytes_s)
 
 
 def test_who_was_left_is_slow_for_a_while() -> None:
     giver = Giver(WHOLE, pace=60 * MEGABYTE)
     assert not giver.is_left(60 * MEGABYTE)
     assert not giver.pace.is_slow()
-    giver.now += FAIR_S + 1
+    giver.now += TIMING.fair_s + 1
     assert giver.is_left(MEGABYTE)
     assert giver.pace.is_slow()
-    giver.now += SLOW_S
+    giver.now += TIMING.avoid_s
     assert not giver.pace.is_slow()
 
 
 def test_one_of_which_others_get_enough_is_left_by_who_does_not_and_is_not_slow() -> None:
     giver = Giver(WHOLE, pace=60 * MEGABYTE)
     for _ in range(5):
-        giver.now += FAIR_S / 2
+        giver.now += TIMING.fair_s / 2
         assert not giver.is_left(20 * MEGABYTE)
         assert giver.is_left(MEGABYTE)
         assert not giver.pace.is_slow()

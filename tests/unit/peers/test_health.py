@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.peers.health import FAILURES_IN_A_ROW, Health, Timing, Verdict
+from mirror.peers.health import FAILURES_IN_A_ROW, Download, Health, Probe, Timing, Verdict
 
 TIMING = Timing(
     lag_s_min=0.0, pause_s=0.0, lag_factor=2.0, lag_memory_s=10.0, allowance_s_max=5.0, avoid_s=10.0, needed_s=60.0
@@ -92,3 +92,38 @@ def test_the_jitter_of_an_idle_agent_and_one_short_pause_are_no_lag():
         health.lagged(0.005, number * 0.05)
     health.lagged(0.1, 10.0)
     assert health.allowance_s(10.0) == 0
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "rate", "answer", "is_left"),
+    [
+        (0, 1000, "not asked", True),
+        (0, 1000, None, True),
+        (0, 1000, True, True),
+        (0, 0, False, False),
+        (0, 1e6, None, False),
+        (5, 1000, "not asked", False),
+        (5, 0, "not asked", False),
+        (5, 1000, None, False),
+        (5, 1000, True, False),
+        (5, 0, True, False),  # it may be hashing the blob
+        (5, 0, None, True),
+    ],
+)
+def test_a_lagging_agent_leaves_only_an_uploader_that_neither_sends_nor_answers(lag_s, rate, answer, is_left):
+    health, download, can_ask = Health(TIMING), Download("ann", rate_since=0.0), answer != "not asked"
+    health.lagged(lag_s, 0.0)
+    verdicts = []
+    for now in (2.0, 4.0):
+        health.progressed(download, int(rate * now), now)
+        measured = health.rate(download, now, reader_is_slow=False, can_ask=can_ask)
+        verdicts.append(measured == rate and health.should_leave(download, rate, answer if can_ask else None, now))
+    assert verdicts == [False, is_left]
+
+
+@pytest.mark.parametrize(("lag_s", "probed_at"), [(0, [2, 11]), (1, [4, 11])])
+def test_each_stall_has_the_peer_probed_once_and_later_on_a_lagging_agent(lag_s, probed_at):
+    health, download = Health(TIMING), Download("ann")
+    health.lagged(lag_s, 0.0)
+    probes = {now: health.progressed(download, 10**6 * (1 + now // 10), now) for now in range(1, 19)}
+    assert {now: probe for now, probe in probes.items() if probe} == dict.fromkeys(probed_at, Probe.SAMPLE)

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import pytest
 
 from mirror.errors import UnavailableError
-from mirror.peers.health import FAILURES_IN_A_ROW, TIMING
-from mirror.peers.paths import KNOCK_BYTES, Paths
+from mirror.peers.health import FAILURES_IN_A_ROW, TIMING, Probe
+from mirror.peers.paths import Paths
 from mirror.peers.sample import SAMPLE_BYTES
 from tests.simulated_time import run
 
@@ -232,11 +232,11 @@ def test_a_late_answer_to_a_small_question_costs_little_on_a_full_link() -> None
         wires = Wires()
         wires.paths.knock(["busy"])
         await asyncio.sleep(1)
-        assert wires.sizes == [KNOCK_BYTES]
+        assert wires.sizes == [Probe.CONNECT]
         wires.paths.knock(["busy"])
         wires.paths.look(["busy"])
         await asyncio.sleep(1)
-        assert wires.sizes == [KNOCK_BYTES, SAMPLE_BYTES], "a larger one is fetched all the same"
+        assert wires.sizes == [Probe.CONNECT, SAMPLE_BYTES], "a larger one is fetched all the same"
 
     run(scene())
 
@@ -283,7 +283,7 @@ def test_a_path_that_is_no_slower_than_others_stays_open(rates: dict[str, float]
 def test_an_answer_that_stands_still_breaks_off_when_its_path_does_not_work() -> None:
     async def scene() -> None:
         wires = Wires()
-        waiting, cut_off = (wires.give(name) for name in ("waits", "gone"))
+        waiting, cut_off = (wires.give(name, 10**9) for name in ("waits", "gone"))
         await asyncio.sleep(0.5)
         for body in (waiting, cut_off):
             body.size = body.came + 1
@@ -330,7 +330,8 @@ def test_names_that_are_used_no_more_are_forgotten() -> None:
         await asyncio.sleep(TIMING.forget_s + 1)
         wires.paths.look(["last"])
         assert list(wires.paths._paths) == ["last"]
-        assert not wires.paths._waits
+        assert [name for name, _ in wires.paths.health._probed_at] == ["last"]
+        assert not wires.paths._requests.by_name
         await wires.paths.aclose()
 
     run(scene())
