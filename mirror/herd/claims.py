@@ -1,4 +1,4 @@
-"""Asking the coordinators: of an object, in order of rank, until one answers; and keeping a lease alive."""
+"""Asking the coordinators of an object, in order of rank, until one answers; and renewing a lease."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from gossip import UnansweredError
+from mirror import released
 from mirror.errors import UnavailableError
 from mirror.herd.leases import FIRST_S, GRACE_S, RENEW_S, RENEWED_S, Leases
 from mirror.herd.messages import (
@@ -26,7 +27,7 @@ from mirror.herd.messages import (
     write,
 )
 from mirror.peers.deadlines import Deadlines, Waits
-from mirror.peers.health import TIMING, Health
+from mirror.peers.health import Health
 from mirror.peers.hedging import Patience
 
 if TYPE_CHECKING:
@@ -34,15 +35,12 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from typing import Any
 
+    from gossip import Node
     from mirror.cluster.roster import Roster
     from mirror.herd.messages import Question, Small, Verdict
     from mirror.herd.pace import Pace
     from mirror.peers.deadlines import Deadline
 
-ANSWER_S: Final = TIMING.answer_s
-LATE_ANSWER_S: Final = TIMING.busy_answer_s
-SILENT_S: Final = TIMING.reask_s
-"""The defaults of `mirror.peers.health.Timing`, under their released names."""
 SILENT_TRIES_MAX: Final = 60
 """How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
 YOUNG_S: Final = 5.0
@@ -51,18 +49,11 @@ _PING: Final = Release(Scope.CLUSTER, "", End.LOST)
 """A question that changes nothing, and that every release answers."""
 
 log = logging.getLogger(__name__)
-
-
-class Members(Protocol):
-    """The other members' applications."""
-
-    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
-        """What a member answers. Raises `gossip.UnansweredError`."""
-        ...
+__getattr__ = released.names_of(__name__)
 
 
 class Coordinator:
-    """This node's part as a coordinator, and as a giver: answers what other members ask."""
+    """Answers the questions that other members send to this node as a coordinator or as an uploader."""
 
     def __init__(
         self, alive: Callable[[str], bool], pace: Pace, clock: Callable[[], float], health: Health | None = None
@@ -73,14 +64,14 @@ class Coordinator:
         self._leases = Leases(alive, lambda: clock() - started_at < YOUNG_S, lambda: allowance_s(clock()))
 
     def answer(self, member: str, payload: bytes) -> bytes:
-        """The verdict on what a member asks. Raises ValueError for what cannot be read."""
+        """Answer a member's question. Raises ValueError if it is invalid."""
         question = read_question(payload)
         if isinstance(question, Look):
             return write(Seen(self._pace.too_slow(question)))
         return write(self._leases.answer(member, question, self._clock()))
 
     def leaders(self, object_name: str) -> list[str]:
-        """Who leads an object, as far as this node coordinates it."""
+        """The leaders of an object, as far as this node coordinates it."""
         return self._leases.leaders(object_name)
 
 
@@ -94,7 +85,7 @@ class Claims:
 
     def __init__(
         self,
-        members: Members,
+        members: Node,
         roster: Callable[[], Roster],
         closed_s: Callable[[str], float] = lambda _name: 0.0,
         late: Callable[[list[str]], None] = lambda _names: None,
@@ -269,12 +260,12 @@ class Claims:
 
 
 class Lease:
-    """The right to lead; `progress` tells how far the object has come, and is replaced by what knows more of that."""
+    """The right to lead. `progress` returns the offset that has been reached; the download replaces it."""
 
     def __init__(self, claims: Claims, scope: Scope, object_name: str, offset: int) -> None:
         self.progress: Callable[[], int] = lambda: offset
         self.rival = ""
-        """Who leads as well, by what a coordinator said last."""
+        """Another node that leads too, according to the last renewal."""
         self._claims = claims
         self._scope = scope
         self._object = object_name
@@ -282,7 +273,7 @@ class Lease:
         self._renewing = claims.spawn(self._renew())
 
     def end(self, end: End, small: Small | None = None, *, retry_s: float = 0.0, registry: bool = False) -> None:
-        """Give it back, once: later calls do nothing. See `Release` for the arguments."""
+        """Release the lease. Later calls do nothing. See `Release` for the arguments."""
         if not self._renewing.cancelling() and not self._renewing.done():
             self._renewing.cancel()
             release = Release(self._scope, self._object, end, retry_s, small, registry)

@@ -1,12 +1,16 @@
 """The coordinator's decisions: who leads, and whom the others follow. Pure: time is an argument.
 
-What is known of an object is soft state: when this node goes, whoever coordinates next learns it anew from the renewals
-that come in. A lease that nobody renews is over after `RENEWED_S`. When a follower said that it lost the leader, the
-lease is over after `DOUBTED_S` in which it was not renewed with more of the object than before; when `SEVERAL` did, as
-soon as a renewal is overdue. When one said that the leader has nothing, it is over `BARREN_S` after it was given, or in
-a zone `STARVED_S`, unless something came; and so long after one said that the leader has gone past what it wants
-(`mirror.transfers.spool_window`). Who lost its lease that way may only have been slow: it leads again when it comes
-further, or has first bytes in hand, while its successor has nothing.
+All state is soft: the next coordinator learns it from the renewals that it receives.
+
+| a lease ends | when |
+|---|---|
+| `RENEWED_S` after its last renewal | always |
+| after `DOUBTED_S` without progress | a follower has lost the leader |
+| as soon as a renewal is overdue | `SEVERAL` followers have |
+| `BARREN_S` after its start (in a zone `STARVED_S`) | a follower reports that the leader has no bytes, and none came |
+| as long after the report | the leader has dropped bytes that a follower needs (`mirror.transfers.spool_window`) |
+
+A replaced leader may only have been slow. It leads again if it makes progress while its successor has nothing.
 """
 
 from __future__ import annotations
@@ -36,66 +40,64 @@ if TYPE_CHECKING:
     from mirror.herd.messages import Question, Small, Verdict
 
 FIRST_S: Final = 0.1
-"""After so long a leader tells all its coordinators that it leads. Most layers of an image are there before that."""
+"""When a leader first renews, at all its coordinators. Most layers have arrived before that."""
 RENEW_S: Final = 0.4
 """How often a leader renews its lease."""
 RENEWED_S: Final = 5.0
-"""How long a lease holds that is not renewed: a leader that stalls for less is left in peace."""
+"""How long a lease holds without a renewal. A leader that stalls for less keeps it."""
 DOUBTED_S: Final = 2.0
-"""The same after a follower said that the leader is gone, if it comes no further meanwhile: five renewals. They share
-the leader's link with all that it gives, and some are late. One that renews and comes no further is stuck."""
+"""How long it holds without progress after a follower lost the leader: five renewals. They share the leader's link
+with its uploads, so some are late. A leader that renews without progress is stuck."""
 SEVERAL: Final = 5
 MISSED_S: Final = 0.7
-"""So long a lease holds that is not renewed, when so many followers lost the leader: one may have a bad path to it, or
-ask when it is busy. A herd in pieces stands still until somebody leads; in one of streams fewer know a leader."""
+"""How long it holds without a renewal after `SEVERAL` followers lost the leader. A single one may have a bad path, or
+have asked at a busy moment. A rollout in pieces stands still until a node leads; in a chain, few talk to the leader."""
 BARREN_S: Final = 8.0
-"""How old a lease is, whose leader answers that it has nothing, when another goes upstream. Shorter costs more copies
-where a registry is slow; longer, where a leader is stuck and each who waits goes its own way."""
+"""The age at which a leader without bytes is replaced. A shorter time costs more copies from a slow registry. A longer
+one costs more when a leader is stuck, because the waiting nodes then escape one by one."""
 STARVED_S: Final = 3.0
-"""How long a zone may be without a source before one of it looks beyond. So old is a zone's lease whose leader has
-nothing, when another leads that zone: it takes what others have elsewhere, and else waits for it as well."""
+"""How long a zone may lack a source before it looks outside, and the age at which a zone's leader without bytes is
+replaced. Its successor downloads from other zones, or waits for them too."""
 NEARLY_S: Final = 1.0
-"""So long before, the one that is to take over waits for that instead of following: it would come back later. That
-saves a zone half a second when its leader is stuck, and 0.4 F/u where 5 % of 150 nodes die; where a registry's first
-byte takes 9 s it can cost a second copy (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`)."""
+"""So long before that, the successor waits instead of following, which would bring it back later. That saves a zone
+half a second when its leader is stuck, and 0.4 F/u where 5 % of 150 nodes die. It can cost a second copy if the first
+byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`)."""
 AHEAD_BYTES: Final = 8_000_000
-"""A leader that has so much more than who doubts it is not stuck: its own client pauses, or their connection broke."""
+"""A leader so far ahead of the follower that lost it is not stuck: its client pauses, or their connection broke."""
 GONE_S: Final = 2.5
-"""The same when gossip has it that the leader is gone: what it says of its life is late as well."""
+"""How long a lease holds without a renewal when gossip suspects the leader, whose refutation may be late too."""
 DONE_S: Final = 5.0
-"""How long a lease is remembered whose leader has the object: by then gossip has told everybody."""
+"""How long a finished lease is remembered. By then gossip has announced the new holder to all nodes."""
 AGAIN_S: Final = 0.2
-"""When to ask again where something is about to be decided."""
+"""When to claim again if a decision is near."""
 CONTEST_S: Final = 0.15
-"""How long followers that lost their leader are heard before the most advanced of them is chosen."""
+"""How long the claims of followers that lost their leader are collected, before the one with most bytes leads."""
 GRACE_S: Final = 0.5
-"""A new coordinator waits so long for a leader to show up before it makes another: one tells its coordinators every
-`RENEW_S`."""
+"""How long a new coordinator waits for a leader to show up before it chooses one. Leaders renew every `RENEW_S`."""
 SECOND_GRACE_S: Final = 0.25
-"""The same for one that took over: it hears of each leader `FIRST_S` after the first in rank made it one."""
+"""The same for a coordinator that took over. It hears of each leader `FIRST_S` after the lease was granted."""
 REFUSED_S: Final = 5.0
-"""How long a refusal is remembered, and others are told to ask by HEAD first."""
+"""For how long after a refusal other nodes have to ask with a HEAD first."""
 CLOSED_S_MAX: Final = 120.0
-"""A registry is asked again after so long, whatever it said."""
+"""The longest time for which a registry is not asked, whatever it said."""
 PATIENCE_S: Final = 12.0
-"""How long a client may have waited before it is let go upstream on its own: a few are before all are, who have waited
-for `mirror.herd.plan.Timing.hold_s`."""
+"""After a client has waited so long, its node may escape to the registry. So a few do before all of them do, at
+`mirror.herd.plan.Timing.hold_s`."""
 STRANDED_S: Final = 8.0
-"""The same for one that cannot follow a leader that others can: it did not answer twice, for `SILENCE_S` each."""
+"""The same for a node that alone cannot follow the leader: two requests got no answer, for `SILENCE_S` each."""
 DETOUR_S: Final = 1.5
-"""One that has waited so long, and cannot reach a leader that comes further, follows another of its followers. By then
-it is known whether only this one lost it."""
+"""A node that has waited so long, and cannot reach a leader that makes progress, follows another follower. By then it
+is known whether others lost the leader too."""
 ATTACHED_S: Final = 0.5
 """A follower has found a source if it does not ask again for so long."""
 FOLLOWERS_MAX: Final = 8
-"""So many of them are remembered, the last ones."""
+"""How many of the latest followers are remembered."""
 UNANSWERED_MAX: Final = 2
-"""So many members find that the registry does not answer before the others are told, and leave it alone as long as
-their clients would wait."""
+"""When the registry has not answered so many members, the others do not ask it for as long as their clients wait."""
 ESCAPES_S: Final = 2.0
 """The number of escapes allowed doubles after so long: 1, 2, 4 and so on."""
 OBJECTS_MAX: Final = 10_000
-"""Objects remembered; the one that was not asked about for longest goes first."""
+"""How many objects are remembered. The least recently used is dropped first."""
 OBJECT_IDLE_S: Final = 60.0
 
 
@@ -145,20 +147,20 @@ class _Lease:
         self.heard_at, self.begun_with = self.begun_at, self.offset
 
     def follow(self, member: str, now: float) -> Follow:
-        """Send one to the leader."""
+        """Send a member to the leader."""
         self.followers[member] = now
         if len(self.followers) > FOLLOWERS_MAX:
             del self.followers[next(iter(self.followers))]
         return Follow(self.leader)
 
     def detour(self, claim: Claim, now: float) -> Follow | None:
-        """Where one gets it that alone cannot reach the leader."""
+        """Another follower, for a member that alone cannot reach the leader."""
         if claim.waited_s < DETOUR_S or now - self.further_at > 2 * RENEW_S or self.leader not in claim.lost:
             return None
         return self._attached(claim, now)
 
     def late_detour(self, member: str, claim: Claim, now: float) -> Follow | None:
-        """The same for a newcomer when the leader has all of it: its followers are about to have it too."""
+        """The same for a newcomer when the leader has finished: its followers are about to finish too."""
         self.followers.pop(member, None)
         if self.done_at is None or now - self.done_at > DOUBTED_S or claim.offset or self.lost_by != {member}:
             return None
@@ -169,18 +171,18 @@ class _Lease:
         return next((Follow(name) for name in reversed(attached) if name not in claim.lost + claim.absent), None)
 
     def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
-        """Whether another member that fetches the same from the registry could have it from this leader instead."""
+        """Whether another member that fetches the object from the registry could follow this leader instead."""
         is_well = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
         is_second = renewal.scope is Scope.CLUSTER and member != self.leader
         return is_second and is_well and renewal.offset < self.offset + AHEAD_BYTES
 
     @property
     def has_nothing(self) -> bool:
-        """Whether nothing came since it was given."""
+        """Whether no bytes have arrived since the lease was granted."""
         return self.done_at is None and self.offset <= self.begun_with
 
     def doubt(self, member: str, claim: Claim, now: float) -> None:
-        """Note that a follower gets nothing from the leader: it is lost, has no bytes yet, or has gone past them."""
+        """Record why a follower gets nothing: the leader is lost, has no bytes yet, or has dropped them."""
         self.barren |= self.leader in claim.barren
         if self.leader in claim.absent and claim.offset < self.offset:
             self.passed_at = min(self.passed_at, now)
@@ -190,12 +192,12 @@ class _Lease:
                 self.doubted_at, self.stuck = now, self.offset < claim.offset + AHEAD_BYTES
 
     def barren_until(self) -> float:
-        """When it is over if the leader still has nothing, or not any more what a follower wants."""
+        """When the lease ends if the leader still lacks the bytes that a follower needs."""
         since = self.begun_at if self.barren and self.has_nothing else self.passed_at
         return since + self.barren_s if self.done_at is None else float("inf")
 
     def renew(self, offset: int, now: float) -> bool:
-        """Note that the leader lives and is so far; whether it came further."""
+        """Record that the leader is alive and has reached `offset`. Returns whether that is progress."""
         further = offset > self.offset
         self.heard_at, self.offset = now, max(offset, self.offset)
         if further:
@@ -231,11 +233,11 @@ class _Object:
     escapes: Ration = field(default_factory=lambda: Ration(1, ESCAPES_S))
 
     def lead(self, member: str, offset: int, now: float) -> None:
-        """From now on this one leads."""
+        """Grant the lease to a member."""
         self.lease = _Lease(member, now, offset, self.barren_s)
 
     def still_leads(self, lease: _Lease, claim: Claim, now: float) -> Lead | Wait:
-        """What the leader is told that claims once more; not that it leads, while another is to take over."""
+        """The answer to a leader that claims again. It has to wait while another node is about to take over."""
         overdue_s = now - lease.barren_until()
         if 0 <= overdue_s < DOUBTED_S:
             return Wait(AGAIN_S)
@@ -246,7 +248,7 @@ class _Object:
         return Lead()
 
     def takes(self, member: str, offset: int, now: float) -> None:
-        """This one has its first bytes in hand: it leads on, or again."""
+        """A member has received its first bytes, so it keeps or regains the lease."""
         if self.lease is None or self.lease.leader != member or self.lease.done_at is not None:
             self.lead(member, offset, now)
             self.deposed = None
@@ -255,12 +257,12 @@ class _Object:
         self.lease.renew(offset + 1, now)
 
     def settle(self) -> None:
-        """Somebody leads: nobody contends any more."""
+        """End the contest, because there is a leader."""
         self.contest_since = None
         self.contenders.clear()
 
     def given(self, claim: Claim, now: float) -> Given | None:
-        """The object itself, if it is here and new enough; one that is not is to be fetched anew."""
+        """The object itself, if it is here and fresh enough. A stale one has to be fetched again."""
         if self.small is None:
             return None
         age_s = self.small.age_s + now - self.small_at
@@ -270,7 +272,7 @@ class _Object:
         return None
 
     def former(self, member: str, now: float) -> _Lease | None:
-        """The lease that was passed on, if it was this member's and it is heard of still.
+        """The lease that was taken from this member, if it still renews it.
 
         Without this rule 60 nodes took 60 copies from a registry whose first byte took 9 s, instead of 2 (`python -m
         tests.benchmark.herd_simulation --nodes 60 --scenes late --without deposed`).
@@ -279,7 +281,7 @@ class _Object:
         return former if former and former.leader == member and now - former.heard_at <= RENEWED_S else None
 
     def restored(self, former: _Lease) -> bool:
-        """Let the one lead again whose lease was passed on, if its successor has nothing yet; whether it does."""
+        """Return the lease to its former leader if the successor has no bytes yet. Returns whether it did."""
         if self.lease is None or not self.lease.has_nothing:
             return False
         self.lease, self.deposed = former, None
@@ -287,7 +289,7 @@ class _Object:
 
 
 class Leases:
-    """All objects that this node coordinates. `alive` tells whether a member is; `young` whether this node is new.
+    """All objects that this node coordinates. `alive` says whether a member is, and `young` whether this node is new.
 
     A lease that no follower doubts holds for `allowance_s` longer: among busy nodes, renewals and gossip are late.
     """
@@ -310,7 +312,7 @@ class Leases:
         return [each.lease.leader for each in known if each is not None and each.lease is not None]
 
     def answer(self, member: str, question: Question, now: float) -> Verdict:
-        """What a member is told."""
+        """Answer a member's question."""
         match question:
             case Claim():
                 return self._claim(member, question, self._object(question, now), now)
@@ -347,7 +349,7 @@ class Leases:
             return Probe()  # at once: each client needs a challenge of its own before it comes with credentials
         if (rest_s := self._grace_s(claim, known, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
-        # Who lost a giver that had all of it is seldom the only one, nor the one that it gave most.
+        # A node that lost a complete holder is seldom the only one, or the one with most bytes.
         orphaned = claim.lost or known.contest_since is not None or (lease is not None and lease.done_at is None)
         if orphaned and (waiting := _contend(member, claim, known, now, held=False)):
             return waiting
@@ -358,15 +360,15 @@ class Leases:
         return Lead()
 
     def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
-        """How long a leader that is not known here may still show up. Where this node only took over, it had the time
-        too in which the one before it did not answer: leaders tell all that would be next."""
+        """How much longer to wait for an unknown leader. Leaders renew at all coordinators, so the time in which the
+        one before this did not answer counts too."""
         waited_s = now - known.known_since
         if self._young():
             return GRACE_S - waited_s
         return SECOND_GRACE_S - max(waited_s, claim.waited_s) if claim.second else 0.0
 
     def _held(self, lease: _Lease, now: float) -> bool:
-        """Whether the lease holds, and its leader lives: it is thought to, or was heard of late."""
+        """Whether the lease holds, and its leader is alive according to gossip or to a recent renewal."""
         holds = lease.holds(now, self._allowance_s())
         return holds and (self._alive(lease.leader) or now - lease.heard_at <= GONE_S)
 
@@ -415,7 +417,7 @@ class Leases:
 
     @staticmethod
     def _close(member: str, release: Release, known: _Object, now: float) -> bool:
-        """Whether the registry is left alone. That it does not answer at all may be the fault of the leader's node."""
+        """Whether to stop asking the registry. If it did not answer at all, the leader's node may be at fault."""
         if release.retry_s:
             known.closed_until = now + min(release.retry_s, CLOSED_S_MAX)
             known.registry_closed = release.registry
@@ -429,7 +431,7 @@ class Leases:
         return True
 
     def _forget_smalls(self, now: float) -> None:
-        """What is too old to be given takes no memory, and is to be fetched anew."""
+        """Drop the small objects that are too old to be served."""
         while self._smalls and now - self._smalls[0][0] > DONE_S:
             at, known = self._smalls.popleft()
             if known.small is not None and known.small_at == at:
@@ -449,7 +451,7 @@ class Leases:
 
 
 def _behind(lease: _Lease, member: str, claim: Claim, known: _Object, now: float) -> Verdict:
-    """What one is told while the lease holds that another has."""
+    """The answer to a claim while another member's lease holds."""
     lease.followers.pop(member, None)
     patience_s = STRANDED_S if lease.leader in claim.lost + claim.absent else PATIENCE_S
     if claim.waited_s >= patience_s and known.escapes.take(now):
@@ -466,7 +468,7 @@ def _behind(lease: _Lease, member: str, claim: Claim, known: _Object, now: float
 
 
 def _contend(member: str, claim: Claim, known: _Object, now: float, *, held: bool) -> Wait | None:
-    """The leader was lost: let the one that has most lead. None: it is this one's turn.
+    """The leader was lost, so the member with most bytes leads. Returns None if that is this member.
 
     While the lease is still `held`, nothing is decided. Without this rule 60 nodes took 54 copies from a registry whose
     first byte took 14 s, instead of 14 (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late

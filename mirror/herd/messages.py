@@ -1,6 +1,6 @@
-"""What a node says to a coordinator, and what it is told: JSON, carried by gossip's questions.
+"""The questions to coordinators and their answers: JSON, carried by gossip.
 
-Anything that a member sends is read into these types or refused with a ValueError.
+Whatever a member sends is read into these types, or refused with a ValueError.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 NAME_CHARACTERS_MAX: Final = 4096
 NAMES_MAX: Final = 256
-"""Members named in one message."""
+"""How many members one message can name."""
 
 
 class Scope(StrEnum):
-    """For whom a lease is."""
+    """The nodes for which a leader fetches."""
 
     ZONE = "zone"
     CLUSTER = "cluster"
@@ -34,20 +34,20 @@ class End(StrEnum):
     """How a lease ends."""
 
     DONE = "done"
-    """The leader has the whole object, and goes on giving it."""
+    """The leader has the whole object, and keeps serving it."""
     LOST = "lost"
-    """The leader stopped half-way, by its own fault or that of its source. Another may do better, at once."""
+    """The leader or its source failed half-way. Another node may try at once."""
     REFUSED = "refused"
-    """The registry said no to the leader's client. That is no answer for others."""
+    """The registry refused the leader's client. That says nothing about other clients."""
     CLOSED = "closed"
-    """The registry has had enough (429), or is out of order."""
+    """The registry is rate limiting (429), or is out of order."""
 
 
 @dataclass(frozen=True, slots=True)
 class Small:
-    """A small object whole: its media type and its bytes, or what a tag means, and how many seconds ago that was said.
+    """A whole small object, or a resolved tag with its age in seconds.
 
-    Bytes that have a digest are as good whenever they came, and have no age before the coordinator gets them.
+    Content that has a digest never gets stale, so its age starts when the coordinator receives it.
     """
 
     media_type: str
@@ -57,12 +57,12 @@ class Small:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """I want this object: may I lead? `object` is (registry, digest) in one string; `offset` is how much I have.
+    """Asks for the lease of `object` (registry and digest in one string), of which the sender has `offset` bytes.
 
-    `lost` names members that broke off or do not answer, `absent` some that have it neither whole nor in flight.
-    `known` says that my client has credentials, `waited_s` for how long it has waited, `second` that the coordinator in
-    front did not answer. `age_max_s` is how old a small object may be that others got. `barren` is the leader that
-    answers, and has nothing to give me. `got` says that I lead my zone, and have the first bytes in hand.
+    `lost` names members that broke off or do not answer, `absent` those that neither have nor fetch the object, and
+    `barren` a leader that answers but has no bytes to send. `known` says that the client has credentials, `waited_s`
+    how long it has waited, and `second` that the coordinator before this one did not answer. `age_max_s` limits the age
+    of a small object. `got` says that the sender leads its zone and has received the first bytes.
     """
 
     scope: Scope
@@ -80,7 +80,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """I still lead, and have come so far. The answer is `Follow` if another leads as well."""
+    """The sender still leads, and has reached `offset`. The answer is `Follow` if another node leads too."""
 
     scope: Scope
     object: str
@@ -89,10 +89,10 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """I do not lead any more.
+    """The sender no longer leads.
 
-    `retry_s` is how long the registry is to be left alone (0: it did not answer at all); `registry` says that it is so
-    for whatever object.
+    `retry_s` is how long not to ask the registry (0: it did not answer at all). With `registry`, that applies to all of
+    its objects.
     """
 
     scope: Scope
@@ -105,9 +105,9 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """To the member that gives me an object, of `rate` bytes a second: is it too slow? See `mirror.herd.pace`.
+    """Asks the uploader of an object whether it is too slow at `rate` bytes a second (`mirror.peers.health`).
 
-    `position` is how far I have come; `pace` is what members give me of late.
+    The downloader has reached `position`, and `pace` is the rate of its recent downloads.
     """
 
     object: str
@@ -122,14 +122,14 @@ Question = Claim | Renewal | Release
 
 @dataclass(frozen=True, slots=True)
 class Lead:
-    """Go upstream, or, with a zone's lease, beyond the zone. An `escape` has no lease: others do not follow it."""
+    """Fetch from the registry, or with a zone's lease from outside the zone. An `escape` has no lease or followers."""
 
     escape: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """This member leads; when it is full it names whom it gives the object to."""
+    """This member leads. If it is full, it names its downloaders."""
 
     leader: str
 
@@ -143,12 +143,12 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The registry refused others: ask it by HEAD whether it lets your client in, and claim again if it does."""
+    """The registry refused other clients. Check with a HEAD that it authorizes yours, and then claim again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The registry is not to be asked for so many seconds; for this object, or at all (`registry`)."""
+    """Do not ask the registry for so many seconds: for this object, or with `registry` for any."""
 
     seconds: float
     registry: bool
@@ -163,25 +163,24 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Whether I am too slow."""
+    """The answer to `Look`."""
 
     slow: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """To a renewal or a release."""
+    """The answer to a renewal or a release."""
 
 
 @dataclass(slots=True)
 class Part:
-    """How a member takes part in an object's herd, for those who watch (`mirror.herd.watch`); not a verdict.
+    """A member's part in an object's rollout, for display (`mirror.herd.watch`). It is not a verdict.
 
-    `taking`: it has `done` bytes of it so far, from the member `giver` ("": from the registry), or in pieces, some of
-    which the members `in_pieces` give now. `held`: it has all.
-    `readers` are the members that it gives it to, `leaders` those that lead, as far as it coordinates the object.
-    `givers` gave what its runtime was given and did not commit (yet), and `relays` passed that on to it.
-    `size` is 0 while that is not known.
+    `taking`: it has `done` bytes so far, from the member `giver` ("": the registry), or in pieces from the members
+    `in_pieces`. `held`: it has all bytes. `size` is 0 while it is unknown.
+    `readers` download from it, and `leaders` lead, as far as it coordinates the object.
+    `givers` are the origins of bytes that its runtime has received and not committed, and `relays` passed those on.
     """
 
     taking: bool = False
@@ -252,7 +251,7 @@ def _read_as(kind: Any, value: object) -> Any:
 
 @cache
 def _readers(kind: Any) -> list[tuple[str, Callable[[Any], Any]]]:
-    """What reads each field of a dataclass."""
+    """The function that reads each field of a dataclass."""
     hints = get_type_hints(kind)
     return [(each.name, _FIELDS[hints[each.name]]) for each in fields(kind)]
 

@@ -1,15 +1,14 @@
-"""What a tag means, asked of the registry once for all nodes of a zone that want to know at the same moment.
+"""Resolves a tag at the registry once for all nodes of a zone that ask at the same time.
 
-One node leads, as with content, and the others wait for what it is told for as long as it renews its lease; a few at a
-time give up after `PATIENCE_S`. A refusal is for that one client: then each asks for itself, at once.
+One node leads, as for a blob, and the others wait for its result while it renews its lease. After `PATIENCE_S` they
+give up, a few at a time. A refusal applies to that one client, so then each node asks for itself at once.
 
-The answer is told with its age. How old it may be the tag's policy says (`leases.DONE_S` at most); whoever asks later
-asks the registry anew. What was said before a tag was invalidated is not told to who knows of that.
+The result is shared with its age, which the tag's policy limits (`leases.DONE_S` at most). A node that knows that the
+tag was invalidated gets no result from before that.
 
-Those who come with credentials share among themselves, whatever these are, and those without likewise. They are not
-compared: a token is of one node alone, so each would ask for itself, and what stands for a password must not reach
-other members. So who comes with wrong ones may be told what the registry told another, as the policy of an open
-registry has it; of a protected one nothing is shared (`mirror.access.tags`).
+Clients with credentials share results, and so do clients without. Credentials are not compared: each node has its own
+token, and a password must not reach other members. So a client with wrong credentials may get another client's result,
+as the policy of an open registry allows. Nothing is shared for a protected registry (`mirror.access.tags`).
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Meaning:
-    """What the registry said of a tag, and how many seconds ago."""
+    """What the registry resolved a tag to, and how many seconds ago."""
 
     descriptor: Descriptor
     age_s: float = 0.0
 
 
 class SharedTags:
-    """The registries, where they are asked for tags together; see `mirror.access.tags.Together`."""
+    """The registries, asked about tags together with other nodes; see `mirror.access.tags.Together`."""
 
     def __init__(self, upstream: Source, claims: Claims, rng: random.Random) -> None:
         self._upstream = upstream
@@ -51,12 +50,12 @@ class SharedTags:
         self._rng = rng
 
     async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
-        """What the registry says, or said to another node. Raises `SourceError`."""
+        """The registry's answer to this node or to another one. Raises `SourceError`."""
         loop = asyncio.get_running_loop()
         name = _name(request, invalidated_at)
         begun_at = loop.time()
         while (waited_s := loop.time() - begun_at) < TIMING.hold_s:
-            # It is left out that a client is known: after a refusal those that are would lead one after the other.
+            # The claim omits `known`: after a refusal, clients with credentials would lead one after the other.
             match await self._claims.claim(Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)):
                 case Given(small) if small.age_s <= age_max_s:
                     if meaning := _read(small):
@@ -100,7 +99,7 @@ class SharedTags:
 
 
 def _name(request: Request, invalidated_at: int) -> str:
-    """Stands for the question: who accepts other media types may be told of another manifest."""
+    """The lease's name. It includes the accepted media types, because they can select another manifest."""
     accept = blake2b(request.accept.encode(), digest_size=8).hexdigest()
     who = "anybody" if request.authorization is None else "somebody"
     return f"{request.repository}:{request.reference} {accept} {who} {invalidated_at}"
@@ -111,7 +110,7 @@ def _write(descriptor: Descriptor) -> bytes:
 
 
 def _read(small: Small) -> Meaning | None:
-    """None when a member sent nonsense."""
+    """None if the member sent something invalid."""
     try:
         digest, size = orjson.loads(small.data)
         if not (size is None or type(size) is int):

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from mirror.content.pieces import SocketPiece
 from mirror.content.throughput import unread_on
@@ -20,38 +20,22 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from mirror.content.pieces import Piece
+    from mirror.peers.client import PeerResponse
     from mirror.peers.health import Health, Probe
 
     AskUploader = Callable[[str, int, float, float], Awaitable[bool | None]]
     """Takes a peer's name, the position, the rate and `Health.pace`. Returns whether the peer says it is too slow."""
-
-
-class Answer(Protocol):
-    """The body of a peer's response, while it is downloaded."""
-
-    @property
-    def came(self) -> int:
-        """How many bytes have arrived."""
-
-    @property
-    def over(self) -> bool:
-        """Whether the download has ended."""
-
-    def cut(self) -> None:
-        """End the download here."""
+    Doubt = Callable[[Probe, Callable[[str], None]], None]
+    """Probes the peer, and calls back with the reason if it is down."""
 
 
 class DownloadWatch:
-    """Checks `answer` until it is over. If the watch cut it, `error` says why.
+    """Checks `answer`, which has the blob's `positions`, until it is over. If the watch cut it, `error` says why.
 
-    `doubt` probes the peer, and calls back with the reason if it is down. It is None for a peer that is still
-    downloading the blob, and so may have nothing to send. `positions` are those of the answer's bytes in the blob.
-    Without `ask_uploader` the rate is judged by the floor rate.
+    Without `doubt` the peer is never probed, and without `ask_uploader` its rate is judged by the floor rate.
     """
 
-    def __init__(
-        self, name: str, answer: Answer, health: Health, doubt: Callable[[Probe, Callable[[str], None]], None] | None
-    ) -> None:
+    def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
         self.error: TooSlowError | None = None
         self.positions = range(0)
         self.ask_uploader: AskUploader | None = None

@@ -1,20 +1,18 @@
-"""How busy a peer is, and where its bytes come from, in the words that peers use: headers of their answers.
+"""The headers that peers use among themselves. Names in them are percent-encoded.
 
-- `Skvaller-Load: 3/4`, in every answer: of 4 upload slots 3 are taken by other uploads than this answer.
-- `Skvaller-Waited: 6`, in a request: how many seconds its client has waited for a slot, wherever that was.
-- `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no slot for it: members that are given the object by
-  this one at the moment, and others that have it. They are names and never addresses, so that nobody can be sent to a
-  place outside the cluster. (Names are percent-encoded: a member's name can have any character.)
-- `Skvaller-Protection: registry.corp,*.corp`, in a request: what the one who asks gives only to those whom the registry
-  lets in (`mirror.cluster.protection`).
-- `Skvaller-Lineage: node-b,node-a`, when the object is in flight: through whom its bytes come, the nearest first.
-  Nobody takes bytes that come through itself.
-- `Skvaller-Givers: upstream`, likewise: who gave the bytes so far. Others may come later; are they wrong, then it is
-  asked once more (`mirror.peers.quarantine`).
-- `Skvaller-Takes-Pieces: 1`, in a request for a blob: whoever asks can take it in pieces (`mirror.swarm`). With a 503:
-  it is to do so, since many want it.
-- `Skvaller-Only-Reader: 1`, with a blob of the store that nobody else is given at the moment: whoever reads it alone
-  needs no copy for others.
+- `Skvaller-Load: 3/4`, in every response: other uploads use 3 of the 4 upload slots.
+- `Skvaller-Waited: 6`, in a request: how many seconds its client has waited for a slot, at any peer.
+- `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no slot: members that are downloading the object from
+  this one, and other holders. They are names, never addresses, so no node can be sent outside the cluster.
+- `Skvaller-Protection: registry.corp,*.corp`, in a request: the registries whose images the downloader serves only to
+  authorized clients (`mirror.cluster.protection`).
+- `Skvaller-Lineage: node-b,node-a`, for an object in flight: the nodes that its bytes pass through, nearest first. No
+  node accepts bytes that pass through itself.
+- `Skvaller-Givers: upstream`, likewise: the origins of its bytes so far. If the bytes turn out to be wrong, the
+  downloader asks again, because more origins may have been added (`mirror.peers.quarantine`).
+- `Skvaller-Takes-Pieces: 1`, in a request for a blob: the downloader can use pieces (`mirror.swarm`). With a 503: it
+  has to, because many nodes want the blob.
+- `Skvaller-Only-Reader: 1`, with a stored blob that no other node is downloading: the downloader needs to keep no copy.
 """
 
 from __future__ import annotations
@@ -28,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 SLOTS: Final = 4
-"""Upload slots of a node, unless it is set otherwise. With two children to a blob and three layers at a time, so few
-spread a herd's uploads over all nodes."""
+"""The default number of upload slots. With two downloaders a blob and three layers at a time, so few spread a
+rollout's uploads over all nodes."""
 LOAD_HEADER: Final = "Skvaller-Load"
 WAITED_HEADER: Final = "Skvaller-Waited"
 ALTERNATIVES_HEADER: Final = "Skvaller-Alternatives"
@@ -42,18 +40,17 @@ TAKES_PIECES_HEADER: Final = "Skvaller-Takes-Pieces"
 LINEAGE_MAX: Final = 32
 ID_HEADER: Final = "Skvaller-Request"
 READER_HEADER: Final = "Skvaller-Member"
-"""Names the member that asks a peer, percent-encoded; for those who watch, and for nothing else."""
+"""Names the member that sends the request."""
 MEMBER_CHARACTERS_MAX: Final = 253
 SOURCE_HEADER: Final = "Skvaller-Source"
-"""Tells where the bytes of an answer come from: `store`, `peer` or `upstream`."""
+"""Where a response's bytes come from: `store`, `peer` or `upstream`."""
 HOLDER_HEADER: Final = "Skvaller-Holder"
-"""Names the member that gave them, when they come from a peer; percent-encoded, as all names are
-(`mirror.peers.headers`)."""
+"""Names the member that sent them, if they come from a peer."""
 MAC_HEADER: Final = "Skvaller-Mac"
 
 
 def read_member(header: str | None) -> str:
-    """The member that the header names; "" when it is missing or makes no sense (it is shown, and nothing more)."""
+    """The member that the header names; "" if it is missing or invalid."""
     name = unquote(header) if header else ""
     return name if len(name) <= MEMBER_CHARACTERS_MAX and name.isprintable() else ""
 
@@ -63,7 +60,7 @@ _LOAD = re.compile(r"(\d{1,6})/([1-9]\d{0,5})", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How many of a node's upload slots are taken by uploads other than the one that tells it."""
+    """How many of a node's upload slots are in use, not counting the response that reports it."""
 
     uploads: int
     slots: int
@@ -73,12 +70,12 @@ class Load:
 
     @property
     def header(self) -> tuple[bytes, bytes]:
-        """The header that tells it."""
+        """The header that reports it."""
         return LOAD_HEADER.lower().encode(), str(self).encode()
 
     @classmethod
     def parse(cls, text: str | None) -> Load | None:
-        """Read the header; None when it is missing or makes no sense (it is advice and nothing more)."""
+        """Read the header; None if it is missing or invalid, because it is only a hint."""
         match = _LOAD.fullmatch(text or "")
         return cls(int(match[1]), int(match[2])) if match else None
 

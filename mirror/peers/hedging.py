@@ -1,7 +1,7 @@
-"""Hedging: when the first that was asked is slow to answer, a second is asked, and the one that comes first is taken.
+"""Hedging: when a peer is late, a second one is asked too, and the first answer wins.
 
-What "slow" means is observed: longer than nine of ten answers took (Dean and Barroso, "The tail at scale", 2013). So
-about one request in ten is asked twice, within bounds that hold however little was observed.
+Late means slower than nine of ten recent answers (Dean and Barroso, "The tail at scale", 2013). So about one request in
+ten is sent twice.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 HEDGE_S_MIN: Final = 0.05
 HEDGE_S_MAX: Final = 1.0
-"""The bounds of the wait before a second is asked. A lower minimum doubles the requests of a quick network for nothing;
-a higher maximum lets one peer that hangs cost each pull more."""
+"""The bounds of the wait before a second peer is asked. A lower minimum doubles the requests on a fast network for
+nothing. A higher maximum lets a peer that hangs cost each pull more."""
 OBSERVED: Final = 64
 """How many answers are remembered."""
 
@@ -25,32 +25,29 @@ Given = TypeVar("Given")
 
 
 class Patience:
-    """How long to wait for an answer before another one is asked for as well."""
+    """The durations of recent answers, and from them how long to wait for the next."""
 
     def __init__(self) -> None:
         self._took_s: deque[float] = deque(maxlen=OBSERVED)
 
     def note(self, took_s: float) -> None:
-        """An answer took so long."""
+        """Record how long an answer took."""
         self._took_s.append(took_s)
 
     @property
     def usual_s(self) -> float:
-        """The 90th percentile of what was observed; 0 when that is nothing."""
+        """The 90th percentile; 0 before the first answer."""
         ordered = sorted(self._took_s)
         return ordered[len(ordered) * 9 // 10] if ordered else 0.0
 
     @property
     def wait_s(self) -> float:
-        """That, within the bounds."""
+        """How long to wait before hedging."""
         return min(max(self.usual_s, HEDGE_S_MIN), HEDGE_S_MAX) if self._took_s else HEDGE_S_MAX
 
 
 class Race(Generic[Asked, Given]):
-    """At most two who are asked at the same time. Used inside `async with`; who loses is cancelled, or let go of.
-
-    `ask` asks one; `let_go` is given what came from one that is not needed.
-    """
+    """At most two requests at a time. On exit, the losers are cancelled, or their answers passed to `let_go`."""
 
     def __init__(
         self,
@@ -75,15 +72,15 @@ class Race(Generic[Asked, Given]):
 
     @property
     def running(self) -> int:
-        """How many have been asked and have not answered."""
+        """How many requests have no answer yet."""
         return len(self._running)
 
     def start(self, asked: Asked) -> None:
-        """Ask one."""
+        """Start a request."""
         self._running[asyncio.create_task(self._timed(asked))] = asked
 
     async def next(self, *, may_hedge: bool) -> tuple[Asked, asyncio.Task[Given]] | None:
-        """One that has answered, with what it gave; None when it is time to ask another, if that `may_hedge`."""
+        """The next request that ends, with its task. None means that it is time to start another, if `may_hedge`."""
         assert self._running, "somebody is asked first"
         patience_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
         done, _ = await asyncio.wait(self._running, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)

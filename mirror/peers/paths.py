@@ -23,10 +23,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from mirror import released
 from mirror.errors import UnavailableError
 from mirror.peers.connection import CONNECT_S, UnreachableError
 from mirror.peers.deadlines import Deadlines, Waits
-from mirror.peers.download import Answer, DownloadWatch
+from mirror.peers.download import DownloadWatch
 from mirror.peers.health import NEVER, Health, Probe
 from mirror.peers.hedging import Patience
 
@@ -34,9 +35,11 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
     from contextlib import AbstractAsyncContextManager
 
+    from mirror.peers.client import PeerResponse
     from mirror.peers.deadlines import Deadline
 
 log = logging.getLogger("mirror.peers")
+__getattr__ = released.names_of(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -151,7 +154,7 @@ class Paths:
         """Wraps the wait for a coordinator. Raises `UnavailableError` only if it accepts no connection."""
         return self._questions.of(name)
 
-    def carries(self, name: str, answer: Answer, *, complete: bool = True) -> DownloadWatch:
+    def carries(self, name: str, answer: PeerResponse, *, complete: bool = True) -> DownloadWatch:
         """Watch a download. Only a peer whose blob is `complete` is probed: another may wait for bytes itself."""
         return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 

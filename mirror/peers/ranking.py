@@ -1,10 +1,9 @@
-"""Which holder to ask first: pure decisions over what is known of the peers.
+"""Which holder to ask first. Pure.
 
-The best ranked come first (up, not suspected by gossip, not full, in this node's zone), and among equals the less
-loaded of two taken at random, which spreads load almost as well as knowing everybody's (Mitzenmacher, "The power of
-two choices in randomized load balancing", 2001).
-
-A holder's load is what it told last of other uploads, as long as that is fresh, and this node's own transfers from it.
+Holders come first that are up, not suspected by gossip, not full and in this node's zone. Among equals, the less loaded
+of two random ones wins, which spreads load almost as well as knowing every load (Mitzenmacher, "The power of two
+choices in randomized load balancing", 2001). A holder's load is this node's downloads from it, plus the other uploads
+that it reported recently.
 
 A holder that is not up (`mirror.peers.health`) is asked last rather than never, because it may be the only one left.
 """
@@ -32,9 +31,9 @@ AVOID_S: Final = TIMING.avoid_s
 AVOID_CORRUPT_S: Final = TIMING.avoid_corrupt_s
 """The defaults, under their released names."""
 LOAD_FRESH_S: Final = 5.0
-"""How long a peer's word on its load counts; a layer of 100 MB takes about a second."""
+"""How long a peer's report of its load applies. A layer of 100 MB takes about a second."""
 SWEEP_S: Final = 60.0
-"""How often it is forgotten what counts no longer: in a cluster whose nodes come and go, names are not used again."""
+"""How often old reports are dropped. Where nodes come and go, names are not used again."""
 
 
 @dataclass(slots=True)
@@ -57,8 +56,7 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Opinion:
-    """What is thought of a holder now: in this node's zone or not, for how many more seconds it is avoided and why, and
-    the part of its upload slots that is taken (0 to 1, or more)."""
+    """What decides a holder's rank. `load` is the share of its upload slots that is in use, and can exceed 1."""
 
     near: bool
     avoided_s: float
@@ -74,7 +72,7 @@ class _Told:
 
 
 class PeerRanking:
-    """What this node's own transfers have shown of each peer. `zone` is this node's."""
+    """Ranks holders by their health and load. `zone` is this node's."""
 
     def __init__(self, zone: str, rng: random.Random, clock: Callable[[], float], health: Health | None = None) -> None:
         self.health = health or Health()
@@ -86,30 +84,30 @@ class PeerRanking:
         self._swept_at = clock()
 
     def begin(self, holder: Holder) -> None:
-        """A transfer from the holder starts."""
+        """A download from the holder starts."""
         self._busy[holder.target.name] += 1
 
     def end(self, holder: Holder) -> None:
-        """A transfer from the holder is over, however it went."""
+        """A download from the holder has ended, with or without success."""
         self._busy[holder.target.name] -= 1
         if not self._busy[holder.target.name]:
             del self._busy[holder.target.name]
 
     def hear(self, holder: Holder, load: Load) -> None:
-        """The holder told its load, in an answer whose own transfer has not begun here."""
+        """The holder reported its load, in a response whose own download has not begun yet."""
         others = max(0, load.uploads - self._busy[holder.target.name])
         self._told[holder.target.name] = _Told(others, load.slots, self._clock())
         self._sweep()
 
     def fail(self, holder: Holder, error: UnavailableError) -> None:
-        """The holder did not give what it was asked for."""
+        """A request to the holder failed."""
         self.health.download_failed(
             holder.target.name, str(error), self._clock(), corrupt=isinstance(error, CorruptError)
         )
         self._sweep()
 
     def opinion(self, holder: Holder) -> Opinion:
-        """What `ranked` goes by, for people."""
+        """The reasons for a holder's rank, for display."""
         now = self._clock()
         avoided_s, because = self.health.avoided(holder.target.name, now)
         return Opinion(holder.zone == self._zone, avoided_s, because, self._load(holder, now))
@@ -139,7 +137,7 @@ class PeerRanking:
         }
 
     def _load(self, holder: Holder, now: float) -> float:
-        """The part of the holder's upload slots that is taken, as far as is known."""
+        """The share of the holder's upload slots that is known to be in use."""
         busy = self._busy[holder.target.name]
         told = self._told.get(holder.target.name)
         if told is None or now - told.at > LOAD_FRESH_S:

@@ -1,8 +1,8 @@
-"""A sample of bytes that one node fetches from another, to find out whether large packets arrive.
+"""A sample of bytes that one node downloads from another, to find out whether large packets arrive.
 
     GET /-/sample?bytes=16384    so many bytes, all zero
 
-An agent that does not know samples answers 404, which shows at least that it can be reached.
+An agent that does not serve samples answers 404, which at least shows that it can be reached.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NUMBER = re.compile(r"\d{1,7}", re.ASCII)
 
 
 def sample_route() -> Route:
-    """Gives samples; to be put on the port for peers."""
+    """The route that serves samples on the peer port."""
 
     async def sample(request: Request) -> Response:
         wanted = request.query_params.get("bytes", "")

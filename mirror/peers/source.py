@@ -1,13 +1,13 @@
-"""The peers: nodes of the cluster that hold an object, found in the gossiped index and asked over HTTP.
+"""The peers as a source: the gossiped index names the holders of an object, and they are asked over HTTP.
 
-The index names the holders; nobody is asked who has what. `mirror.peers.ranking` says in which order they are tried.
+`mirror.peers.ranking` puts them in order, and `mirror.peers.health` says which of them can be asked.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from mirror.cluster.protection import Protection
 from mirror.content.http_response import OPENED, read_head, read_length, read_media_type
-from mirror.content.source import Content, MemoryBody, ObservedBody, read_all, read_chunks
+from mirror.content.source import Content, MemoryBody, ObservedBody, read_all
 from mirror.content.trace import What
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, open_verified
 from mirror.errors import (
@@ -53,6 +53,7 @@ from mirror.peers.hedging import Patience, Race
 from mirror.peers.paths import Paths
 from mirror.peers.ranking import Search
 from mirror.peers.sample import PATH as SAMPLE_PATH
+from mirror.peers.sample import SAMPLE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -70,34 +71,34 @@ log = logging.getLogger("mirror.peers")
 TRIES_MAX: Final = 4
 """How many holders are asked for one object."""
 CANDIDATES_MAX: Final = 16
-"""From how many holders those are taken; a full one moves others that it names to the front."""
+"""From how many holders those are chosen. A full peer moves the ones that it names to the front."""
 
 LOOK_AT: Final = 3
-"""When a holder is late, the paths to so many others are checked as well: the reason may not be its own."""
+"""When a holder is late, so many others are probed too: the cause may not be its own."""
 
 HOPS_MAX: Final = 40
-"""How many are asked on the way down a chain or tree of members that give an object to each other: a chain has
-`mirror.peers.upload_slots.CHAIN_MAX`, a tree is as deep as their number has bits, and some answers take two."""
+"""How many peers are asked on the way down a chain or tree. A chain has `mirror.peers.upload_slots.CHAIN_MAX` nodes, a
+tree's depth is the logarithm of its size, and some nodes are asked twice."""
 HOPS_S: Final = 1.5
-"""When whoever was told to come again looks whom else to ask: another may lead by now."""
+"""How long a search goes on after a peer was full or had no bytes yet. By then another node may lead."""
 HOPS_S_MAX: Final = 10.0
-"""The same for whoever was told nothing: the others may have it."""
+"""How long any other search goes on."""
 
 LAGGING_WAIT_S: Final = 30.0
 """A lagging agent adds this to the wait that it reports for a small blob, which earns it an upload slot beyond the
 usual ones. Each further hop would cost it seconds, and the upload costs the peer little more than a refusal."""
 
 PART_BYTES_MAX: Final = 128 * 1024
-"""The answer of a member that is asked for its part in a herd: some hundred names at most."""
+"""The limit for a member's description of its part in a rollout, which has a few hundred names at most."""
 
 T = TypeVar("T", bound="Content | Descriptor")
 
 
 class Peers:
-    """Content from other nodes (a `Source`), by digest only. They are told this node's `name`, to show it.
+    """Content from other nodes (a `Source`), by digest only. Requests carry this node's `name`, for display.
 
-    `fetched` is told in which zone a peer is, and how many bytes came from it. `protection` is what this node keeps to,
-    `members` names all others.
+    `fetched` gets a peer's zone and the number of bytes that came from it. `protection` returns the rules for private
+    images that this node enforces, and `members` the names of all other members.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ class Peers:
         self.paths = Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout)
         self.refused = 0
-        """Requests that peers refused: they do not take this node for a member."""
+        """How many requests peers refused because they do not accept this node as a member."""
 
     async def __aenter__(self) -> Peers:
         return self
@@ -132,7 +133,7 @@ class Peers:
         await self._client.aclose()
 
     async def resolve(self, request: Request, holders: Sequence[Holder] = ()) -> Descriptor:
-        """Ask these holders in turn what the digest is; by default those in the index."""
+        """Ask these holders in turn to describe the digest; by default those in the index."""
 
         async def describe(holder: Holder) -> Descriptor:
             answer = await self._ask("HEAD", holder, request)
@@ -148,17 +149,14 @@ class Peers:
     async def open(self, request: Request, holders: Sequence[Holder] = ()) -> Content:
         """Open the digest at one of these holders, by default those in the index. Small objects come back verified."""
 
-        def ask(holder: Holder) -> Awaitable[Content]:
-            return self.open_at(holder, request)
-
+        ask = partial(self.open_at, request=request)
         return await self._in_turn(holders or self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
 
     async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
-        """Open the digest at one of these, or at one of those to whom they give it; what was found is in `search`.
+        """Open the digest at one of these holders, or at a peer that they name. `search` records what was found.
 
-        Who is full names its children; who is about to have the first bytes is asked again after the others; all are
-        told how long the client has waited. Raises `FullError` or `NotYetError` when one of them only had no slot or no
-        bytes yet, else the last one's `SourceError`.
+        A full peer names its downloaders. A peer that expects its first bytes is asked again after the others. Raises
+        `FullError` or `NotYetError` if a peer only lacked a slot or bytes, otherwise the last `SourceError`.
         """
         clock = asyncio.get_running_loop().time
         began = clock()
@@ -166,22 +164,21 @@ class Peers:
         def ask(holder: Holder) -> Awaitable[Content]:
             return self.open_at(holder, request, search.waited_s + clock() - began, search.ask_uploader)
 
-        # What is verified first is here when it is answered, and would come twice, be it from another zone.
+        # A blob that is verified first has arrived whole when the peer has answered, so hedging would fetch it twice.
         hedges = request.hashes and request.kind is Kind.BLOB
         if request.slot_at:
             holders = [holder for holder in holders if holder.target.name == request.slot_at] or holders
         return await self._in_turn(holders, request, search, ask, HOPS_MAX, hedges=hedges)
 
     async def reopen(self, request: Request) -> bool:
-        """Check holders that could not be reached, for a request that has no other source; whether one can now."""
+        """Probe the holders that are down, for a request that has no other source. Returns whether one is up."""
         closed = [each.target.name for each in self._holders(request) if not self.paths.is_open(each.target.name)]
         return await self.paths.reopen(closed[:CANDIDATES_MAX])
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
-        """What a member answers to a question about its part in a herd (`mirror.herd.watch`).
+        """Ask a member about its part in a rollout (`mirror.herd.watch`). Raises `UnavailableError`.
 
-        With `anyway` it is asked also if the path to it is closed. Its connection is not kept: those that are idle are
-        for content. Raises `UnavailableError`.
+        With `anyway` it is asked even if it is down. The connection is closed, because the pool is for content.
         """
         ask = self._ask_directly if anyway else self._send
         answer = await ask("GET", holder, path, {"Connection": "close"})
@@ -191,19 +188,14 @@ class Peers:
         return await read_all(answer, PART_BYTES_MAX)
 
     async def ask_for_piece(self, holder: Holder, path: str, repositories: Iterable[Repository]) -> PeerResponse:
-        """What a member answers that is asked for pieces of objects of these (`mirror.peers.piece_question`).
+        """Ask a member for pieces of blobs in these repositories (`mirror.peers.piece_question`).
 
-        Raises `UnavailableError`, and `NotFoundError` for one that does not enforce the rules for private images.
+        Raises `UnavailableError`, or `NotFoundError` if the member does not enforce the rules for private images.
         """
-        protection, headers = self._protection(), {READER_HEADER: quote(self._name)}
-        if protection:
-            if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):
-                raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
-            headers[PROTECTION_HEADER] = str(protection)
-        return await self._send("GET", holder, path, headers)
+        return await self._send("GET", holder, path, self._headers(holder, repositories))
 
     def took(self, name: str, size: int) -> None:
-        """So many bytes came from a member in a piece."""
+        """Count the bytes of a piece that came from a member."""
         holder = self._index.member(name)
         self._fetched(holder.zone if holder else "", size)
 
@@ -228,10 +220,10 @@ class Peers:
         *,
         hedges: bool,
     ) -> T:
-        """What the first gives that can, of these and of those whom full ones name; see `open_from`.
+        """The first successful answer of these holders and of the peers that full ones name; see `open_from`.
 
-        When it `hedges`, and one is slow to answer, the next is asked as well, and the other one dropped when the first
-        has answered; not once one was full or had nothing yet, for those whom it names may wait for bytes themselves.
+        If it `hedges`, a late peer races with the next one. That stops once a peer was full or had nothing yet, because
+        the peers that it names may be waiting for bytes themselves.
         """
         failure: UnavailableError | None = None
         soon: FullError | NotYetError | None = None
@@ -287,38 +279,29 @@ class Peers:
         return self.paths.health.is_lagging(asyncio.get_running_loop().time())
 
     def _candidates(self, holders: Sequence[Holder]) -> list[Holder]:
-        """Whom to ask of these, in this order."""
-        closed = self.paths.closed()
-        ranked = (holder for holder in self._ranking.ranked(holders) if holder.target.name not in closed)
+        """The best of these holders that are not down, in order."""
+        ranked = (each for each in self._ranking.ranked(holders) if not self.paths.health.reason(each.target.name))
         return list(islice(ranked, CANDIDATES_MAX))
 
     def _nobody(self, request: Request, holders: Sequence[Holder]) -> SourceError:
-        """Why there is nobody to ask."""
+        """The error for a request that has no holder to ask."""
         if all(self.paths.is_open(holder.target.name) for holder in holders):
             return NotFoundError(f"no peer has {request.digest}")
         request.trace.note(What.UNAVAILABLE, "peer")
         return UnavailableError(f"no peer that has {request.digest} can be reached")
 
     async def fetch_sample(self, holder: Holder, size: int, connect_s: float = CONNECT_S) -> Mapping[str, str]:
-        """Fetch so many bytes from a member, whatever is known of the path to it; returns the answer's headers.
+        """Download a sample from a member, even if it is down, and return the headers. Raises `UnavailableError`.
 
-        On a new connection: an idle one does not tell a peer that is busy from one that is gone. Raises
-        `UnavailableError`.
+        It uses a new connection, because on an idle one a busy peer and a dead one look the same.
         """
-        answer = await self._ask_directly("GET", holder, f"{SAMPLE_PATH}?bytes={size:d}", {}, connect_s)
-        arrived = 0
-        try:
-            async with aclosing(read_chunks(answer)) as chunks:
-                async for chunk in chunks:
-                    arrived += len(chunk)
-                    if arrived >= size:
-                        break
-        finally:
-            await answer.aclose()
+        path = f"{SAMPLE_PATH}?bytes={size:d}"
+        answer = await self._ask_directly("GET", holder, path, {"Connection": "close"}, connect_s)
+        await read_all(answer, SAMPLE_BYTES_MAX)
         return answer.headers
 
     async def _fetch_sample(self, name: str, size: int, connect_s: float) -> None:
-        """See `mirror.peers.paths`. Of a member that is gone nothing is expected."""
+        """See `mirror.peers.paths`. A member that has left passes every probe."""
         if (holder := self._index.member(name)) is None:
             return
         if size:
@@ -376,17 +359,21 @@ class Peers:
             only_reader=source == "peer" and answer.headers.get(ONLY_READER_HEADER) == "1",
         )
 
-    async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
-        repository, protection = request.repository, self._protection()
-        if protection and not (holder.protects or protection.covers(repository.registry)):
-            raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
-        path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
-        byte_range = str(request.range) if request.range is not None and method == "GET" else ""
-        headers = {ID_HEADER: request.trace.id, READER_HEADER: quote(self._name)}
+    def _headers(self, holder: Holder, repositories: Iterable[Repository]) -> dict[str, str]:
+        """The headers that describe this node. Raises `NotFoundError` if the holder must not be asked."""
+        protection, headers = self._protection(), {READER_HEADER: quote(self._name)}
         if protection:
+            if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):
+                raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
             headers[PROTECTION_HEADER] = str(protection)
-        if byte_range:
-            headers["Range"] = byte_range
+        return headers
+
+    async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
+        repository = request.repository
+        path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
+        headers = {ID_HEADER: request.trace.id, **self._headers(holder, [repository])}
+        if request.range is not None and method == "GET":
+            headers["Range"] = str(request.range)
         if self._is_lagging() and request.size is not None and request.size <= VERIFY_FIRST_BYTES_MAX:
             waited_s += LAGGING_WAIT_S
         headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
@@ -433,7 +420,7 @@ class Peers:
         return await self._client.ask(holder.url, method, path, headers, connect_s, connected=connected)
 
     def _note(self, holder: Holder, request: Request, error: UnavailableError) -> UnavailableError:
-        """Remember a failure; returns it with the holder's name."""
+        """Record a failure, and return it with the holder's name."""
         name = holder.target.name
         self._ranking.fail(holder, error)
         if isinstance(error, UnreachableError):
@@ -528,7 +515,7 @@ class PeerBody(ObservedBody):
 
     def leave(self) -> None:
         """See `Stream`."""
-        if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be another's
+        if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be reused
             self.left = True
             self._body.cut()
 

@@ -15,7 +15,7 @@ from mirror.herd.batches import QUESTIONS_MAX, WORD
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mirror.herd.claims import Members
+    from mirror.retired.protocols import Members
 
 PART_BYTES_MAX: Final = 2048
 """A larger question goes alone: it hands over an object."""

@@ -18,16 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.content.pieces import SocketPiece
 from mirror.content.socket_to_file import GATHER_S
 from mirror.content.throughput import FLOOR_BYTES_S, received_on, unread_on
-from mirror.peers.health import TIMING
 
 if TYPE_CHECKING:
     from mirror.content.pieces import Piece
-
-TIMES: Final = TIMING.pace_factor
-AHEAD_BYTES: Final = TIMING.buffered_bytes
-FAIR_S: Final = TIMING.fair_s
-SLOW_S: Final = TIMING.avoid_s
-"""The former constants of `mirror.herd.pace`."""
 
 LOOK_S: Final = 1.5
 """For how long a rate is measured before it is judged."""

@@ -13,15 +13,16 @@ import pytest
 from gossip import UnansweredError
 from mirror.cluster.roster import Place, Roster
 from mirror.herd import Claims, Coordinator, Pace
-from mirror.herd.claims import ANSWER_S, LATE_ANSWER_S, SILENT_S, YOUNG_S
+from mirror.herd.claims import YOUNG_S
 from mirror.herd.leases import AGAIN_S, DONE_S, RENEW_S, RENEWED_S
 from mirror.herd.messages import Claim, End, Follow, Lead, Look, Question, Release, Renewal, Scope, Wait, read_question
 from mirror.peers.connection import UnreachableError
-from mirror.peers.health import Health
+from mirror.peers.health import TIMING, Health
 from mirror.peers.paths import Paths
 from tests.simulated_time import run
 from tests.unit.peers.test_deadlines import starve
 
+ANSWER_S, LATE_ANSWER_S, SILENT_S = TIMING.answer_s, TIMING.busy_answer_s, TIMING.reask_s
 OBJECT = "registry.test sha256:0"
 NAMES = ("ann", "bob", "cyd", "dan")
 CLAIM = Claim(Scope.CLUSTER, OBJECT)

@@ -1,0 +1,31 @@
+"""Protocols that had a single implementation, which the agent now names directly."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class Answer(Protocol):
+    """The body of a peer's response, while it is downloaded."""
+
+    @property
+    def came(self) -> int:
+        """How many bytes have arrived."""
+        ...
+
+    @property
+    def over(self) -> bool:
+        """Whether the download has ended."""
+        ...
+
+    def cut(self) -> None:
+        """End the download here."""
+        ...
+
+
+class Members(Protocol):
+    """The other members' applications."""
+
+    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
+        """What a member answers. Raises `gossip.UnansweredError`."""
+        ...
