@@ -86,5 +86,5 @@ def write_names(names: Iterable[str]) -> str:
 
 
 def read_names(text: str | None, names_max: int) -> tuple[str, ...]:
-    """The names in a header, at most so many."""
-    return tuple(unquote(name) for name in (text or "").split(",")[:names_max] if name)
+    """The names in a header, at most so many. Bytes that are not UTF-8 are replaced, so that it can be sent on."""
+    return tuple(unquote(name.encode(errors="replace")) for name in (text or "").split(",")[:names_max] if name)

@@ -19,7 +19,7 @@ from mirror.observability.metrics import Metrics
 from mirror.oci import ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.peers import connection, hedging
 from mirror.peers import source as peers_module
-from mirror.peers.headers import MAC_HEADER, WAITED_HEADER
+from mirror.peers.headers import MAC_HEADER, WAITED_HEADER, read_names, write_names
 from mirror.peers.mac import PeerMac
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import TRIES_MAX, Peers
@@ -147,6 +147,10 @@ async def test_who_only_passes_bytes_on_is_a_relay(headers: list[str], givers: l
         content = await peers.open(BLOB)
         await content.body.aclose()
     assert (content.givers, content.relays) == (givers, relays)
+
+
+def test_names_that_are_not_utf8_can_be_sent_on() -> None:
+    assert write_names(read_names("ann,\udc80,%80,%C3%A4", 4)) == "ann,%3F,%EF%BF%BD,%C3%A4"
 
 
 async def test_a_relay_that_goes_on_from_the_registry_is_a_relay_still() -> None:
