@@ -119,6 +119,18 @@ class LeftBehindError(UnavailableError):
     """Others went on without this reader, for whom they waited too long; who gives the bytes did nothing wrong."""
 
 
+class TooSlowError(UnavailableError):
+    """This agent ended a download because the peer sent too little.
+
+    A `hopeless` peer failed a probe, or sent less than the floor rate and gave no reason. Any other is alive, and may
+    be the best source in a moment.
+    """
+
+    def __init__(self, message: str, *, hopeless: bool) -> None:
+        super().__init__(message)
+        self.hopeless = hopeless
+
+
 class PieceEndedError(UnavailableError):
     """A piece was passed on while it came, and comes no further. That is routine: its taker asks another node."""
 

@@ -38,7 +38,7 @@ MODULES: Final[Mapping[str, str]] = {
     "mirror.explain": "mirror.local_api.explain",
     "mirror.extensions": "mirror.server.asgi_extensions",
     "mirror.feed": "mirror.local_api.events",
-    "mirror.floor": "mirror.content.throughput",
+    "mirror.floor": "mirror.retired.throughput",
     "mirror.gate": "mirror.access.admission",
     "mirror.gossip_metrics": "mirror.observability.gossip_metrics",
     "mirror.hearsay": "mirror.cluster.tags",
@@ -157,16 +157,30 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.content.gaps.open_rest": "mirror.retired.rest.open_rest",
     "mirror.content.cached_files.closed_on_failure": "mirror.stores.blob_files.closed_on_failure",
     "mirror.content.source.PromptSource": "mirror.retired.cached_objects.PromptSource",
+    **{
+        f"mirror.content.throughput.{name}": f"mirror.retired.throughput.{name}"
+        for name in ("LOOKS", "LOOK_S", "RateJudge", "Rating", "SAMPLE_S", "TAKEN_S", "ThroughputWatch", "below_floor")
+    },
     "mirror.doors.DoorObserver": "mirror.server.request_limits.RefusalObserver",
     "mirror.doors.LoopbackDoor": "mirror.registry.middleware.LoopbackMiddleware",
     "mirror.doors.PeerDoor": "mirror.registry.middleware.PeerMacMiddleware",
     "mirror.elements.Word": "mirror.cluster.keys.TagFact",
     "mirror.explain.Holders": "mirror.cluster.members.Index",
     "mirror.feed.Feed": "mirror.local_api.events.EventStream",
-    "mirror.floor.Judge": "mirror.content.throughput.RateJudge",
-    "mirror.floor.Watch": "mirror.content.throughput.ThroughputWatch",
+    "mirror.floor.Judge": "mirror.retired.throughput.RateJudge",
+    "mirror.floor.Watch": "mirror.retired.throughput.ThroughputWatch",
     "mirror.gate.Gate": "mirror.access.admission.Admission",
     "mirror.hearsay.Hearsay": "mirror.cluster.tags.ClusterTags",
+    **{f"mirror.herd.batches.{name}": f"mirror.retired.batches.{name}" for name in ("Batches", "PART_BYTES_MAX")},
+    **{
+        f"mirror.herd.pace.{name}": f"mirror.retired.peer_limits.{name}"
+        for name in ("AHEAD_BYTES", "FAIR_S", "SLOW_S", "TIMES")
+    },
+    **{
+        f"mirror.herd.claims.{name}": f"mirror.retired.peer_limits.{name}"
+        for name in ("ANSWER_S", "LATE_ANSWER_S", "SILENT_S")
+    },
+    "mirror.herd.claims.Members": "mirror.retired.protocols.Members",
     "mirror.herd.quest.Quest": "mirror.retired.attempt.Attempt",
     **{
         f"mirror.herd.source.{name}": f"mirror.retired.attempt.{name}"
@@ -196,6 +210,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.peers.Index": "mirror.cluster.members.Index",
     "mirror.peers.piece_giver.PieceGiver": "mirror.peers.piece_uploader.PieceUploader",
     "mirror.peers.piece_taker.PieceTaker": "mirror.peers.piece_downloader.PieceDownloader",
+    "mirror.peers.paths.Answer": "mirror.retired.protocols.Answer",
     "mirror.registries.Taken": "mirror.upstream.endpoints.ExistingHosts",
     "mirror.registry.middleware.is_for_this_machine": "mirror.retired.at_hand.is_for_this_machine",
     "mirror.registry.request.READ": "mirror.retired.at_hand.READ",

@@ -12,7 +12,7 @@ from mirror.cluster.members import Holder, Target
 from mirror.cluster.roster import Place, Roster
 from mirror.content.pieces import Piece
 from mirror.content.source import Content, MemoryBody, Request, read_all
-from mirror.errors import FullError, NotFoundError, NotYetError, SourceError, UnavailableError
+from mirror.errors import FullError, NotFoundError, NotYetError, SourceError, TooSlowError, UnavailableError
 from mirror.herd import Claims, Coordinator, Herd, Pace
 from mirror.herd.messages import Claim, Release, Renewal, read_question
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
@@ -46,6 +46,7 @@ class FakeRegistry:
     relays: list[str] = field(default_factory=list)
     only_reader: bool = False
     silence_s: float = float("inf")
+    too_slow_s: float = float("inf")  # after so much silence, a peer's watcher leaves it
     first_byte_s: float = 0.01
     chunk_bytes: int = CHUNK_BYTES
     chunk_s: float = 0.0
@@ -127,6 +128,7 @@ class FakeConnection:
     data: bytes
     came: int = 0
     left: bool = False
+    may_leave: bool = False
     is_closed: bool = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
@@ -140,6 +142,8 @@ class FakeConnection:
                 await asyncio.sleep(0.005)
                 if self.is_closed or self.left or clock() - since > source.silence_s:
                     raise UnavailableError("the connection was silent")
+                if self.may_leave and clock() - since > source.too_slow_s:
+                    raise TooSlowError("it sent nothing", hopeless=True)
             chunk = self.data[position : min(position + source.chunk_bytes, stop, source.open_until)]
             await asyncio.sleep(source.chunk_s)
             self.came += len(chunk)
@@ -148,6 +152,9 @@ class FakeConnection:
 
     def leave(self) -> None:
         self.left = True
+
+    def leave_if_slow(self) -> None:
+        self.may_leave = True
 
     async def aclose(self) -> None:
         self.source.closed += not self.is_closed

@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Final
 from mirror.content.http_response import REGISTRY_SILENCE_S
 from mirror.content.pieces import GapsPiece, moved
 from mirror.content.source import MemoryBody
-from mirror.content.throughput import Rating, ThroughputWatch, below_floor
 from mirror.content.trace import What
 from mirror.errors import (
     CorruptError,
@@ -32,6 +31,7 @@ from mirror.errors import (
     NoBodyError,
     NoSourceLeftError,
     SourceError,
+    TooSlowError,
     UnavailableError,
     UnusableError,
 )
@@ -85,42 +85,37 @@ class ResumingBody:
         self._replacement: Content | None = None
         self._no_replacement = ""  # why the search for one has ended
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:  # noqa: C901, PLR0912
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
         """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
         while True:
             current, rest = self._current, None
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
                 yield GapsPiece(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
-            watch = ThroughputWatch(self._position, current.judge or below_floor, current.body.aclose)
-            # A slow registry has no alternative, and a body that resumes by itself has its own watch.
-            watches = current.holder and self._resumes_left and not current.resumes
+            # A slow registry has no alternative, and a body that resumes by itself has its own count of resumes.
+            if current.stream is not None and self._resumes_left and not current.resumes:
+                current.stream.leave_if_slow()
             self._start_checking()
             try:
-                with watch:
-                    async with aclosing(current.body.pieces()) as pieces:
-                        async for piece in pieces:
-                            if self._replacing is not None:
-                                await self._stop_replacing()
-                            if piece == b"" and not current.resumes:  # a server that ignores Range is catching up
-                                self._silence = (self._position, 0.0)
-                                continue
-                            if current.successor is not None and (rest := await self._successor()):
-                                break
-                            if watches:
-                                watch.comes(piece)
-                            self._note_origins()
-                            self._piece = piece
-                            yield piece
-                            self._piece = None
-                            self._position += moved(piece)
-                            if watches:
-                                watch.taken(piece)
+                async with aclosing(current.body.pieces()) as pieces:
+                    async for piece in pieces:
+                        if self._replacing is not None:
+                            await self._stop_replacing()
+                        if piece == b"" and not current.resumes:  # a server that ignores Range is catching up
+                            self._silence = (self._position, 0.0)
+                            continue
+                        if current.successor is not None and (rest := await self._successor()):
+                            break
+                        self._note_origins()
+                        self._piece = piece
+                        yield piece
+                        self._piece = None
+                        self._position += moved(piece)
             except (CorruptError, NoSourceLeftError):
                 raise
             except UnavailableError as error:
                 if self._position < self._stop:
-                    rest = await self._recover(error, watch)
+                    rest = await self._recover(error)
             finally:
                 self._stop_checking()
                 self._current = rest or current  # so that `aclose` finds it, whatever was raised
@@ -158,7 +153,7 @@ class ResumingBody:
         successor = self._current.successor
         return await successor(self._position) if successor and self._position < self._stop else None
 
-    async def _recover(self, error: UnavailableError, watch: ThroughputWatch) -> Content:
+    async def _recover(self, error: UnavailableError) -> Content:
         """Find the source that continues after the current one has ended early."""
         self._stop_checking()
         rest, self._replacement = self._replacement, None
@@ -179,14 +174,14 @@ class ResumingBody:
         self._resumes_left -= 1
         log.warning("%s broke off at byte %d: %s", self._request.digest, self._position, error)
         current = self._current
-        if watch.left:
+        if isinstance(error, TooSlowError):
             self._request.trace.note(What.STALLED, current.origin, current.holder)
         if not isinstance(error, LeftBehindError):
-            is_slow = watch.left and watch.rating is Rating.SLOW
+            is_slow = isinstance(error, TooSlowError) and not error.hopeless
             self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
         await current.body.aclose()
-        # The watch leaves a peer that is dead or holds bytes back. A silent one that it kept waits for the registry.
-        was_waiting = current.origin == "peer" and self._is_silent() and not watch.left
+        # A peer that is dead or holds bytes back is too slow. Any other silent peer waits for the registry.
+        was_waiting = current.origin == "peer" and self._is_silent() and not isinstance(error, TooSlowError)
         return await (self._reopen_patiently() if was_waiting else self._reopen())
 
     async def _open_rest(self) -> Content:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from mirror.content.gaps import Gaps
     from mirror.content.pieces import Piece
-    from mirror.content.throughput import RateJudge
     from mirror.oci import Descriptor, Kind, Reference, Repository
 else:
     __getattr__ = released.names_of(__name__)
@@ -125,6 +124,10 @@ class Stream(Protocol):
         """End the response here, without blaming the peer."""
         ...
 
+    def leave_if_slow(self) -> None:
+        """Another source could continue, so from now on end with `TooSlowError` if the peer's rate is too low."""
+        ...
+
 
 @dataclass(slots=True)
 class Content:
@@ -154,7 +157,7 @@ class Content:
     source: str = ""
     lineage: tuple[str, ...] = ()
     relays: list[str] = field(default_factory=list)
-    judge: RateJudge | None = None
+    judge: object = None  # ignored; programs written for earlier releases pass it
     unshared: Callable[[], None] = lambda: None
     only_reader: bool = False
     stream: Stream | None = None

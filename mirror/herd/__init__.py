@@ -31,9 +31,9 @@ sent to the registry itself.
 | `leases` (pure) | what a coordinator decides |
 | `messages` (pure) | what nodes and coordinators say |
 | `source` | carries out a plan |
-| `claims`, `batches` | ask the coordinators, several questions at a time |
+| `claims`, `batches` | ask the coordinators; answer the batches of older agents |
 | `leading` | renews a lease with the blob's progress |
-| `pace` | when a peer is too slow |
+| `pace` | answers a follower that asks whether this node is too slow |
 | `read_ahead` | starts the transfers that a runtime will ask for next |
 | `in_step` | neighbours in a chain fetch the same layers at the same time |
 | `tags` | the same leases for resolving a tag |

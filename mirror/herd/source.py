@@ -13,7 +13,6 @@ from mirror import released
 from mirror.cluster.keys import object_name
 from mirror.cluster.members import Index
 from mirror.content.source import Content, FirstOf, part_in_memory
-from mirror.content.throughput import Rating, below_floor
 from mirror.content.verification import VERIFY_FIRST_BYTES_MAX
 from mirror.errors import NotFoundError, SourceError, UnavailableError
 from mirror.herd import plan
@@ -25,7 +24,7 @@ from mirror.peers.ranking import Search
 from mirror.peers.upload_slots import goes_in_chains
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from mirror.cluster.members import Holder
     from mirror.content.source import Request, Source
@@ -68,7 +67,7 @@ class Herd:
         upstream: Source,
         index: Index,
         claims: Claims,
-        pace: Pace,
+        pace: Pace | None = None,
         *,
         hands_over: Callable[[str], bool] = lambda _: True,
         out_of_reach: Callable[[str], bool] = lambda _: False,
@@ -78,7 +77,6 @@ class Herd:
         self._upstream = upstream
         self._index = index
         self._claims = claims
-        self._pace = pace
         self._hands_over = hands_over
         self._out_of_reach = out_of_reach
         self._timing = timing
@@ -138,7 +136,6 @@ class Herd:
             upstream=self._upstream,
             claims=self._claims,
             rate_limits=self._rate_limits,
-            judge=self._judge,
         )
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
@@ -147,15 +144,6 @@ class Herd:
             content.successor = partial(driver.successor, content.positions.stop, not offset or wanted.in_pieces)
         start = content.positions.start if content.positions else offset
         return led(content, list(driver.leases.values()), start, hands_over=wanted.is_public)
-
-    async def _judge(self, holder: str, name: str, rate: float, position: int) -> Rating:
-        """Ask a peer whether it is too slow. One that does not answer is judged by the floor rate."""
-        pace = self._pace.bytes_s
-        self._pace.note(rate)
-        slow = await self._claims.look(holder, Look(name, position, rate, pace))
-        if slow is None:
-            return await below_floor(rate, position)
-        return Rating.SLOW if slow else Rating.FAIR
 
 
 class Unshared:
@@ -189,7 +177,6 @@ class _Driver:
         upstream: Source,
         claims: Claims,
         rate_limits: _RateLimits,
-        judge: Callable[[str, str, float, int], Awaitable[Rating]],
     ) -> None:
         self.leases: dict[Scope, Lease] = {}
         self._plan = steps
@@ -200,7 +187,6 @@ class _Driver:
         self._upstream = upstream
         self._claims = claims
         self._rate_limits = rate_limits
-        self._judge = judge
         self._opened: Content | None = None
         self._rest: range | None = None  # what a peer has to serve in place of the registry
         self._progress_at = float("-inf")
@@ -262,7 +248,7 @@ class _Driver:
         return None
 
     async def _ask_peers(self, ask: plan.AskPeers) -> plan.PeersAnswered:
-        request, search = self._request, Search(ask.zone, ask.waited_s)
+        request, search = self._request, Search(ask.zone, ask.waited_s, ask_uploader=self._ask_uploader)
         if not ask.holders:
             return plan.PeersAnswered(search)
         if self._rest is not None:
@@ -277,8 +263,10 @@ class _Driver:
         if self._rest not in (None, content.positions):
             await self._discard()
             return plan.PeersAnswered(search)
-        content.judge = partial(self._judge, content.holder, self._name)
         return plan.PeersAnswered(search, content.holder)
+
+    async def _ask_uploader(self, name: str, position: int, rate: float, pace: float) -> bool | None:
+        return await self._claims.look(name, Look(self._name, position, rate, pace))
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
         size = self._request.size

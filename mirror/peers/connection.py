@@ -29,7 +29,7 @@ SILENCE_S: Final = 3.0
 does), so this is what finds it out."""
 BODY_SILENCE_S: Final = 15.0
 """How long a body may be silent. The peer may be waiting for bytes itself, and dropping it would affect all nodes that
-follow this one. `mirror.content.throughput` drops a stopped or slow peer much sooner."""
+follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
 
 
 class UnreachableError(UnavailableError):

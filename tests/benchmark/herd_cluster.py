@@ -214,8 +214,8 @@ class Node:
             Members(self), roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
         )
         self.upstream = Upstream(cluster.registry, self)
-        self.pace = Pace(self._ahead, loop.time)
-        self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, self.pace, out_of_reach=paths.is_dead)
+        self.pace = Pace(self._ahead, loop.time, ranking.health)
+        self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, out_of_reach=paths.is_dead)
         self.herd._rng = rng
         self.coordinator = Coordinator(cluster.alive, self.pace, loop.time)
         around = Surroundings(

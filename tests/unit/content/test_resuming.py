@@ -10,7 +10,6 @@ import pytest
 from mirror.content.http_response import REGISTRY_SILENCE_S
 from mirror.content.resuming import CHECK_S, RESUMES_MAX, SILENCE_S, resuming
 from mirror.content.source import read_all, read_chunks
-from mirror.content.throughput import Rating
 from mirror.errors import NoBodyError, NoSourceLeftError, RefusedError, UnavailableError
 from mirror.oci import ByteRange
 from mirror.retired import streamed_body
@@ -24,14 +23,9 @@ def unreachable() -> FakeRegistry:
     return FakeRegistry(failures=[UnavailableError("no route to host") for _ in range(1000)])
 
 
-async def pull(first: FakeRegistry, others: FakeRegistry, *, rating: Rating = Rating.FAIR) -> float:
+async def pull(first: FakeRegistry, others: FakeRegistry) -> float:
     """Read the whole blob; returns how long that took."""
-
-    async def judge(_rate: float, _position: int) -> Rating:
-        return rating
-
     content = await first.open(BLOB)
-    content.judge = judge
     if content.holder:
         content.source = "peer_in_flight"
     assert await read_all(resuming(others, BLOB, content).body, len(DATA)) == DATA
@@ -83,19 +77,19 @@ def test_a_follower_outlasts_an_outage_that_its_leader_waits_out() -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "rating"),
+    "first",
     [
-        (FakeRegistry(fails_at=STALLS_AT), Rating.FAIR),
-        (FakePeer(fails_at=STALLS_AT), Rating.FAIR),
-        (FakePeer(open_until=STALLS_AT), Rating.HOPELESS),
+        FakeRegistry(fails_at=STALLS_AT),
+        FakePeer(fails_at=STALLS_AT),
+        FakePeer(open_until=STALLS_AT, too_slow_s=2 * SILENCE_S),
     ],
     ids=["the registry breaks off", "the leader crashes", "the leader loses power"],
 )
-def test_after_other_failures_the_runtime_gets_its_turn_at_once(first: FakeRegistry, rating: Rating) -> None:
+def test_after_other_failures_the_runtime_gets_its_turn_at_once(first: FakeRegistry) -> None:
     """The runtime may reach the registry when the agent cannot."""
     others = unreachable()
     with pytest.raises(NoSourceLeftError):
-        run(pull(first, others, rating=rating))
+        run(pull(first, others))
     assert len(others.opened) == 1
 
 
@@ -137,3 +131,15 @@ def test_connections_that_all_go_silent_are_not_replaced_for_ever() -> None:
     with pytest.raises(NoSourceLeftError):
         run(pull(registry, registry))
     assert len(registry.opened) == registry.closed == RESUMES_MAX + 2
+
+
+def test_the_last_allowed_source_is_not_left_for_being_slow() -> None:
+    class Slow(FakePeer):
+        async def open(self, request):
+            if len(self.opened) == RESUMES_MAX:
+                asyncio.get_running_loop().call_later(10 * self.too_slow_s, setattr, self, "open_until", len(DATA))
+            return await super().open(request)
+
+    peer = Slow(open_until=STALLS_AT, too_slow_s=1.0)
+    run(pull(peer, peer))
+    assert len(peer.opened) == RESUMES_MAX + 1

@@ -16,7 +16,7 @@ import trustme
 import uvloop
 from starlette.types import Receive, Scope, Send
 
-from mirror.content import throughput
+from mirror.cluster.members import Holder, Target
 from mirror.content.pieces import read_piece
 from mirror.content.resuming import resuming
 from mirror.content.source import Content, FileBody, Request, read_all
@@ -26,10 +26,14 @@ from mirror.observability.metrics import Metrics
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
 from mirror.peers import connection
 from mirror.peers.client import PeerClient
+from mirror.peers.health import Health, Timing
+from mirror.peers.ranking import PeerRanking
+from mirror.peers.source import Peers
 from mirror.peers.tls import PeerTls, TlsFiles, TlsFilesError
 from mirror.registry.endpoints import create_registry
 from mirror.server import request_limits
 from mirror.settings.settings import SettingsError, load
+from tests.herds import Listed
 from tests.serving import HOST, free_port, pouring, serving
 
 DATA = random.Random(3).randbytes(3_000_000)
@@ -184,32 +188,29 @@ async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(
 
 
 async def test_a_peer_that_gives_too_little_is_left_in_the_middle_of_a_body(
-    tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, authority: trustme.CA
 ) -> None:
-    monkeypatch.setattr(throughput, "LOOK_S", 0.3)
-    monkeypatch.setattr(throughput, "SAMPLE_S", 0.05)
     files, given = write(tmp_path / "a", authority), 0
 
     async def serve(_: Scope, __: Receive, send: Send) -> None:
         nonlocal given
-        length = str(len(DATA)).encode()
-        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", length)]})
+        headers = [(b"content-length", str(len(DATA)).encode()), (b"skvaller-source", b"upstream")]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
         while given < len(DATA):
             await send({"type": "http.response.body", "body": DATA[given : given + 1000], "more_body": True})
             given += 1000
             await asyncio.sleep(0.02)
 
     async with serving(serve, tls=PeerTls(files).server_context()) as url:
-        client = PeerClient(PeerTls(files))
-        answer = await client.ask(url.replace("http", "https"), "GET", PATH, {})
-        descriptor = Descriptor(OCTET_STREAM, DIGEST, len(DATA))
-        content = Content(descriptor, range(len(DATA)), answer, "peer", "slow")
-        request = Request(Repository("registry.test", "lib/app"), Kind.BLOB, DIGEST, trace=RequestTrace())
-        async with asyncio.timeout(5):
+        holder = Holder(Target("slow", "1.1"), url.replace("http", "https"), "")
+        timing = Timing(check_s=0.05, rate_s=0.3, lag_factor=0.0)
+        ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(timing))
+        request = Request(Repository("registry.test", "lib/app"), Kind.BLOB, DIGEST, trace=RequestTrace(), hashes=True)
+        async with Peers(Listed([holder]), None, ranking, tls=PeerTls(files)) as peers, asyncio.timeout(5):
+            content = await peers.open(request)
             assert await read_all(resuming(One(tmp_path / "blob"), request, content).body, len(DATA)) == DATA
         assert 0 < given < len(DATA) / 10
         assert (What.STALLED, "peer", "slow") in request.trace.steps
-        await client.aclose()
 
 
 async def test_a_member_that_takes_nothing_is_given_up(
