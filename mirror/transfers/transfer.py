@@ -45,6 +45,10 @@ AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 reader that wants to start further ahead of the writer than this gets its own request."""
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
 """How much a reader gets at a time. Its position is known after each piece."""
+CLIENT_BYTES: Final = 2 * 1024 * 1024
+CLIENT_S: Final = 1.0
+"""A local client gets this much at a time, or what arrived in this time, because each send costs more than its bytes.
+Followers get every byte at once."""
 FOLLOWED_S: Final = GATHER_S / 4
 FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes that a follower waits for are collected for less time: each node delays the chain by that much, and a full link
@@ -120,7 +124,7 @@ class Transfer:
                 return apart
         if not self.joinable or not self._start <= positions.start <= self.written + AHEAD_BYTES_MAX:
             return None
-        body = TransferBody(self, positions, gathers=verified)
+        body = TransferBody(self, positions, gathers=verified and self._window is None)
         try:
             if verified and hashed_on_its_way(request, self.size):
                 with suppress(TimeoutError):
@@ -139,7 +143,7 @@ class Transfer:
         """The rest of a response that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
         if not self.joinable or positions.start < self._start:
             raise LeftBehindError("the transfer that had the rest is gone")
-        return TransferBody(self, positions, gathers=True)
+        return TransferBody(self, positions, gathers=self._window is None)
 
     def _open_apart(self, positions: range) -> Content | None:
         """Open a range within one piece that has begun to arrive, also behind a gap."""
@@ -383,10 +387,11 @@ class _ReaderBody:
 
 
 class TransferBody(_ReaderBody):
-    """The bytes from a position on, in order. A reader that `gathers` is a local client, which passes nothing on."""
+    """The bytes from a position on, in order. A reader that `gathers` is a local client: it gets many at a time."""
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
         super().__init__(transfer, positions)
+        self._start = positions.start
         self.gathers = gathers
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
@@ -395,6 +400,10 @@ class TransferBody(_ReaderBody):
         if transfer.readable <= self.position:
             yield b""  # lets the head go out, for which a runtime has less patience
         while self.position < self._stop:
+            if self.gathers and self.position > self._start:
+                with suppress(TimeoutError, UnavailableError):
+                    async with asyncio.timeout(CLIENT_S):
+                        await transfer.reach(min(self.position + CLIENT_BYTES, self._stop) - 1)
             await transfer.reach(self.position)
             self._check_kept()
             length = min(min(transfer.readable, self._stop) - self.position, transfer.piece_bytes_max)

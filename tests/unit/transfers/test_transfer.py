@@ -159,6 +159,33 @@ async def test_a_reader_begins_where_it_wants_while_the_object_grows(tmp_path: P
         assert len(source.opened) == 1
 
 
+@pytest.mark.parametrize("slow", [False, True])
+async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
+) -> None:
+    monkeypatch.setattr(transfer, "CLIENT_S", 0.1 if slow else 60.0)
+    source = FakeRegistry(open_until=100_000)
+    async with place(tmp_path) as here, AsyncExitStack() as stack:
+        contents = [await here.open(source), await InFlight(here.transfers).open(BLOB)]
+        client, peer = [await stack.enter_async_context(aclosing(content.body.pieces())) for content in contents]
+        for reader in (client, peer):
+            piece = await anext(reader)
+            assert isinstance(piece, FilePiece)
+            piece.sent = piece.length
+            assert piece.length == 100_000, "the first bytes come at once"
+        more = asyncio.ensure_future(anext(client))
+        source.open_until = 200_000
+        assert isinstance(await anext(peer), FilePiece)
+        if not slow:
+            await asyncio.sleep(0.05)
+            assert not more.done()
+            source.open_until = len(DATA)
+        piece = await more
+        assert isinstance(piece, FilePiece)
+        assert piece.length == 100_000 if slow else piece.length >= transfer.CLIENT_BYTES
+        source.open_until = len(DATA)
+
+
 async def test_a_part_that_nobody_fetches_does_not_fetch_the_whole(tmp_path: Path) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
