@@ -16,7 +16,7 @@
     observability     metrics and log                      stores          this node's own images
     server            a listening port                     upstream        the registries
     content           what a source is; verifying, resuming and measuring bytes
-    swarm             the rules by which nodes give each other pieces
+    swarm             the rules by which nodes exchange pieces
     http1, tls        what the HTTP clients share; the one function that builds TLS contexts
     oci, errors       the specification's words; what can go wrong
 

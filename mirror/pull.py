@@ -177,7 +177,7 @@ class Pull:
         return None
 
     async def _ask_relays(self, request: Request) -> None:
-        """Ask who gave what is in doubt, once; all who want it wait for that."""
+        """Ask the relays of a blob in doubt for its origins. This happens once, and all requests wait for it."""
         digest, registry = request.digest, request.repository.registry
         while True:
             asking = self._asking.get(digest)

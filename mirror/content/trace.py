@@ -48,12 +48,12 @@ class What(StrEnum):
     REFUSED = "refused"
     """The registry said no to this client."""
     OVER_QUOTA = "over_quota"
-    """The registry gives this client nothing for now (429)."""
+    """The registry rate limits this client (429)."""
 
     HEDGED = "hedged"
     """It was slow, so another one was tried as well."""
     STALLED = "stalled"
-    """It gave much less than others do, and was left."""
+    """It sent much less than other peers, and was abandoned."""
     RESUMED = "resumed"
     """The rest of an answer that broke off comes from here."""
 
@@ -62,7 +62,7 @@ class What(StrEnum):
     FOLLOWED = "followed"
     """The object comes from another node's transfer."""
     ESCAPED = "escaped"
-    """No other node gave the object in time, or none said who has it: fetched from upstream without a lease."""
+    """No peer or coordinator helped in time, so the object came from the registry without a lease."""
 
 
 ASIDE: Final = frozenset({404, 503})
@@ -111,7 +111,7 @@ _WORDS: Final = {
 
 @dataclass(slots=True)
 class RequestTrace:
-    """The id of a request and the steps that were taken for it; `watch` is told of each at once."""
+    """The id of a request and the steps that were taken for it; `watch` is called with each at once."""
 
     id: str = field(default_factory=lambda: _random.getrandbits(64).to_bytes(8).hex())
     watch: Callable[[Step], None] | None = None
@@ -157,7 +157,7 @@ class ResponseRecord:
     message: str = ""
     """Why it got none."""
     first_byte_s: float = 0.0
-    """Until the status line, which goes out when the first bytes are at hand."""
+    """Until the status line, which goes out when the first bytes have arrived."""
     duration_s: float = 0.0
     """Until the last byte."""
     source_s: float = 0.0
@@ -179,7 +179,7 @@ class ResponseRecord:
 
 
 class Observer(Protocol):
-    """Is told what becomes of requests."""
+    """Receives the steps and results of requests."""
 
     def noted(self, step: Step) -> None:
         """A step was taken for a request."""

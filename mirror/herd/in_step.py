@@ -55,7 +55,7 @@ class _Image:
 class InStep:
     """Follows the last image of each repository, while this node's zone goes in `chains`.
 
-    `own_part` tells what this node does with a registry's layer, `part_of` what a member does. A layer is taken only
+    `own_part` says what this node does with a registry's layer, `part_of` what a member does. A layer is taken only
     while fewer are coming than the node has upload `slots`.
     """
 

@@ -196,13 +196,13 @@ class Paths:
         finally:
             del self._paths[name]
 
-    async def _probe(
+    def _probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float = CONNECT_S, *, counts: bool = True
-    ) -> None:
-        """Wait for the running probe of a peer, or for a new one."""
+    ) -> Awaitable[object]:
+        """Wait for the running probe of a peer, or for a new one. That starts at once, while the path has a watch."""
         if path.probe is None:
             path.probe = asyncio.create_task(self._run_probe(path, size, within_s, connect_s, counts=counts))
-        await asyncio.wait([path.probe])
+        return asyncio.wait([path.probe])
 
     async def _run_probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool

@@ -414,7 +414,7 @@ class _Opening:
 
 
 async def _verified_in_memory(content: Content, request: Request) -> Content | None:
-    """A small blob for which the spool has no room, from the response that is open already; None if that fails."""
+    """A small blob for which the spool has no space, from the open response; None if that fails."""
 
     async def opened(_: Request) -> Content:
         return content

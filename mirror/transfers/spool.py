@@ -78,7 +78,7 @@ class Spool:
     def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
         """A file for a blob of `size` bytes; None when the spool is full.
 
-        A `whole` file has room for all of the blob from the start. It may take half of the free space.
+        A `whole` file has space for all of the blob from the start. It may take half of the free space.
         """
         room = self.room_for(size)
         if room is None or (whole and room < size > self._free // 2):
@@ -179,7 +179,7 @@ class SpoolFile:
 
     @property
     def verifies(self) -> bool:
-        """Whether `commit` tells if the bytes are right."""
+        """Whether `commit` verifies the bytes."""
         return self._digest is not None
 
     @property
@@ -193,7 +193,7 @@ class SpoolFile:
         return self.written - self._punched - self._skipped
 
     async def grow(self) -> bool:
-        """Get more room, so that the first byte can stay. False when the spool has none to spare."""
+        """Reserve more space, so that the first byte can stay. False when the spool has none to spare."""
         more = min(PUNCH_BYTES, self._size - self.room)
         if more <= 0 or self._punched or not await self._spool.lend(more, self._size):
             return False
@@ -201,7 +201,7 @@ class SpoolFile:
         return True
 
     def shrink(self, needed: int) -> None:
-        """Return the room that a window does not need; `needed` bytes have to fit now."""
+        """Return the space that a window does not need; `needed` bytes have to fit now."""
         room = min(self.room, max(self._spool.window_bytes, needed + RESERVED_BYTES))
         self._spool.give_back(self.room - room)
         self.room = room

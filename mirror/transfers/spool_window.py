@@ -47,7 +47,7 @@ class Window:
         self._changed = changed
 
     async def make_room(self, written: int, length: int) -> None:
-        """Wait until there is room for `length` bytes behind those that are `written`.
+        """Wait until there is space for `length` bytes behind those that are `written`.
 
         While there is no reader this waits for one, without end. Raises `UnavailableError` when the filesystem cannot
         punch.

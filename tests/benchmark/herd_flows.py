@@ -179,8 +179,7 @@ class Network:
 
 
 class FlowSocket:
-    """A flow as the connection that its bytes come on, as far as `mirror.content.throughput` and its taker look at
-    it."""
+    """A flow as the connection that its bytes come on, as far as its reader and `mirror.peers.download` use it."""
 
     def __init__(self, network: Network, flow: Flow) -> None:
         self._network = network

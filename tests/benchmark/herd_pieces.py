@@ -97,7 +97,7 @@ class Way:
             del self._node.ways[self._digest]
         self._over.set()
 
-    # As a connection, of which `mirror.content.throughput` looks how much came.
+    # As a connection, of which `mirror.peers.download` looks how much came.
 
     def getsockopt(self, _level: int, _name: int, size: int) -> bytes:
         coming = sum(each.have - each.had for each in self._node.pieces[self._digest].coming.values())

@@ -335,3 +335,24 @@ def test_names_that_are_used_no_more_are_forgotten() -> None:
         await wires.paths.aclose()
 
     run(scene())
+
+
+def test_a_request_that_needs_a_peer_just_as_its_probe_passes_starts_no_probe_without_a_watch() -> None:
+    async def scene() -> None:
+        probes, passes = [], asyncio.Event()
+
+        async def fetch_sample(name: str, _size: int, _connect_s: float) -> None:
+            probes.append(name)
+            if len(probes) != 2:
+                raise UnavailableError("no route")
+            await passes.wait()
+
+        paths = Paths(fetch_sample)
+        paths.look(["peer"])
+        await asyncio.sleep(TIMING.reprobe_s_min + 0.1)
+        passes.set()
+        assert await paths.reopen(["peer"])
+        assert (len(probes), paths.closed()) == (2, {})
+        await paths.aclose()
+
+    run(scene())
