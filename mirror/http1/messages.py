@@ -80,7 +80,7 @@ class ResponseParser:
         try:
             while data and not self.status:
                 data = self._parse_head(data)
-            if self._is_chunked:
+            if self._is_chunked and data:
                 self._llhttp.feed_data(data)
             elif data:
                 left = len(data) if self.length is None else self.length - self._body_bytes

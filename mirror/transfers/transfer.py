@@ -206,6 +206,10 @@ class Transfer:
     def go_on(self, content: Content) -> None:
         """Start a new writer on a paused transfer. The body of `content` continues at `written`."""
         assert self.paused
+        if content is not self.content:  # readers share these lists
+            self.content.givers += content.givers
+            self.content.relays += content.relays
+            content.givers, content.relays = self.content.givers, self.content.relays
         self.content, self.failure = content, None
         self._feeding = asyncio.create_task(self._feed())
         self._changed(self)

@@ -10,31 +10,19 @@ from contextlib import asynccontextmanager
 import pytest
 
 from mirror.cluster.members import Holder, Target
-from mirror.content.source import Content, Request, read_all
+from mirror.content.source import Request, read_all
 from mirror.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
-from mirror.oci import Descriptor, Digest, Kind, Repository
+from mirror.oci import Digest, Kind, Repository
 from mirror.peers.health import Health, Timing
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import LastResort, Peers
+from tests.fakes import FakeRegistry
 from tests.herds import Listed
 from tests.serving import answering, free_port, scripted
 
 DATA = b"0123456789" * 10
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))
 GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
-
-
-class Registry:
-    """One that fails."""
-
-    def __init__(self, failure: SourceError) -> None:
-        self.failure = failure
-
-    async def resolve(self, request: Request) -> Descriptor:
-        raise self.failure
-
-    async def open(self, request: Request) -> Content:
-        raise self.failure
 
 
 @asynccontextmanager
@@ -55,7 +43,7 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
 async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> None:
     async with scripted(GOOD) as server, closed(server.url) as peers:
         peers.paths._paths["peer"].probed_at -= 600  # the next probe is due, and has not started
-        content = await LastResort(Registry(UnavailableError("away")), peers).open(REQUEST)
+        content = await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(REQUEST)
         assert (content.origin, await read_all(content.body, 1000)) == ("peer", DATA)
 
 
@@ -63,5 +51,5 @@ async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> Non
 async def test_what_the_registry_says_counts_when_no_peer_can_be_reached(failure: SourceError) -> None:
     async with closed(f"http://127.0.0.1:{free_port()}") as peers:
         with pytest.raises(type(failure)) as raised:
-            await LastResort(Registry(failure), peers).resolve(REQUEST)
+            await LastResort(FakeRegistry(failure=failure), peers).resolve(REQUEST)
         assert raised.value is failure

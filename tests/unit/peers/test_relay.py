@@ -15,11 +15,10 @@ import aiohttp
 import pytest
 
 from mirror.cluster.members import Holder, Target
-from mirror.content.source import Content, Request
-from mirror.errors import NotFoundError, UnavailableError
+from mirror.errors import UnavailableError
 from mirror.http1.connection import READ_BYTES
 from mirror.observability.metrics import Metrics
-from mirror.oci import Descriptor, Digest, Repository
+from mirror.oci import Digest
 from mirror.peers import client, connection
 from mirror.peers.quarantine import Quarantine
 from mirror.peers.ranking import PeerRanking
@@ -28,10 +27,10 @@ from mirror.pull import Pull
 from mirror.registry.endpoints import create_registry
 from mirror.server import zero_copy
 from mirror.server.sendfile import Sender
-from mirror.stores import Ingest, StoreEvent
 from mirror.stores.oci_layout import OciLayout
 from mirror.transfers.single_flight import Transfers
 from mirror.transfers.spool import Spool
+from tests.fakes import FakeRegistry, FakeStore
 from tests.herds import Listed, lone_herd, nobody_says
 from tests.serving import Heard, Script, Scripted, scripted, serving
 
@@ -39,39 +38,6 @@ DATA = random.Random(5).randbytes(12_000_000)
 DIGEST = Digest.of(DATA)
 SIZE = len(DATA)
 PATH = f"/v2/lib/app/blobs/{DIGEST}?ns=registry.test"
-
-
-class Nothing:
-    """A store that has nothing and keeps nothing, and a registry that is down."""
-
-    async def resolve(self, request: Request) -> Descriptor:
-        raise NotFoundError("nothing here")
-
-    async def open(self, request: Request) -> Content:
-        raise NotFoundError("nothing here")
-
-    async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        yield []
-
-    keeps = False
-    answering_since = None
-
-    async def ingest(self, request: Request, size: int) -> Ingest | None:
-        return None
-
-    async def origins(self, digest: Digest) -> frozenset[Repository]:
-        return frozenset()
-
-    async def referring(self, subject: Digest) -> dict[Digest, bytes]:
-        return {}
-
-    async def remember(self, request: Request, digest: Digest) -> None:
-        return
-
-
-class Down(Nothing):
-    async def open(self, request: Request) -> Content:
-        raise UnavailableError("down")
 
 
 @dataclass
@@ -89,9 +55,10 @@ async def mirror_of(*urls: str) -> AsyncGenerator[Mirror]:
     index = Listed([Holder(Target(f"peer-{number}", "1"), url, str(number)) for number, url in enumerate(urls)])
     async with Peers(index, None, ranking) as peers:
         quarantine = Quarantine(time.monotonic, lambda: None, metrics.quarantine())
-        transfers = Transfers(Spool(Path(), 0), Nothing(), quarantine.blame)
-        herd = lone_herd(peers, Down(), index)
-        pull = Pull(Nothing(), peers, Down(), herd, transfers=transfers, quarantine=quarantine, relayed=nobody_says)
+        transfers = Transfers(Spool(Path(), 0), FakeStore(), quarantine.blame)
+        down = FakeRegistry(failure=UnavailableError("down"), first_byte_s=0.0)
+        herd = lone_herd(peers, down, index)
+        pull = Pull(FakeStore(), peers, down, herd, transfers=transfers, quarantine=quarantine, relayed=nobody_says)
         async with serving(create_registry(pull, metrics.face("client"))) as url:
             yield Mirror(url + PATH, peers, metrics)
 

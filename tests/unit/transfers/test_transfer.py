@@ -327,7 +327,7 @@ async def test_when_the_source_is_lost_it_goes_on_where_the_file_ends(tmp_path: 
 async def test_a_source_that_takes_too_long_to_go_on_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mirror.content.resuming.REOPEN_S_MAX", 0.1)
 
-    class Hanging(Missing):
+    class Hanging(FakeRegistry):
         async def open(self, request: Request) -> Content:
             await asyncio.Event().wait()
             raise NotFoundError
@@ -887,7 +887,7 @@ async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_clien
             return await source.resolve(request)
 
         async def open(self, request: Request) -> Content:
-            return resuming(Missing(), request, await source.open(request))
+            return resuming(FakeRegistry(objects={}), request, await source.open(request))
 
     async with place(tmp_path) as here:
         content = await here.transfers.open(BLOB, Lost(), Lost(), verify=False)
@@ -906,16 +906,6 @@ async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_clien
         assert source.opened[-1].range == ByteRange.starting_at(5_000_000)
         assert await here.read(source) == DATA
         assert len(source.opened) == 2
-
-
-class Missing:
-    """Has nothing."""
-
-    async def resolve(self, request: Request) -> Descriptor:
-        raise NotFoundError("nothing")
-
-    async def open(self, request: Request) -> Content:
-        raise NotFoundError("nothing")
 
 
 async def test_a_transfer_that_fails_after_a_write_is_not_continued(
