@@ -43,7 +43,7 @@ from mirror.content.platforms import HERE
 from mirror.content.source import FirstOf
 from mirror.content.threads import in_thread_or_here, started_threads
 from mirror.herd import Claims, Coordinator, Herd, Pace, SharedTags
-from mirror.herd.batches import answer_batches
+from mirror.herd.batches import Batches, answer_batches
 from mirror.herd.in_step import InStep
 from mirror.herd.watch import HerdWatch, Parts
 from mirror.live_settings import LiveSettings
@@ -424,8 +424,10 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     wishes = Wishes(time.monotonic)
     agent.node.answer_with(answer_members(wishes, answer_batches(coordinator.answer)))
     paths = peers.paths
+    members = Batches(agent.node, cluster.takes_batches)
+    stack.push_async_callback(members.aclose)
     claims = Claims(
-        agent.node, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
+        members, cluster.roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
     )
     stack.push_async_callback(claims.aclose)
     contacts, piece_pace = Contacts(settings.name, random.Random()), PiecePace()  # noqa: S311 (spreads load)

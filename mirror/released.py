@@ -171,7 +171,6 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.floor.Watch": "mirror.retired.throughput.ThroughputWatch",
     "mirror.gate.Gate": "mirror.access.admission.Admission",
     "mirror.hearsay.Hearsay": "mirror.cluster.tags.ClusterTags",
-    **{f"mirror.herd.batches.{name}": f"mirror.retired.batches.{name}" for name in ("Batches", "PART_BYTES_MAX")},
     **{
         f"mirror.herd.pace.{name}": f"mirror.retired.peer_limits.{name}"
         for name in ("AHEAD_BYTES", "FAIR_S", "SLOW_S", "TIMES")
@@ -180,7 +179,6 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.herd.claims.{name}": f"mirror.retired.peer_limits.{name}"
         for name in ("ANSWER_S", "LATE_ANSWER_S", "SILENT_S")
     },
-    "mirror.herd.claims.Members": "mirror.retired.protocols.Members",
     "mirror.herd.quest.Quest": "mirror.retired.attempt.Attempt",
     **{
         f"mirror.herd.source.{name}": f"mirror.retired.attempt.{name}"

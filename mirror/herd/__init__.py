@@ -31,7 +31,7 @@ sent to the registry itself.
 | `leases` (pure) | what a coordinator decides |
 | `messages` (pure) | what nodes and coordinators say |
 | `source` | carries out a plan |
-| `claims`, `batches` | ask the coordinators; answer the batches of older agents |
+| `claims`, `batches` | ask the coordinators, several questions at a time |
 | `leading` | renews a lease with the blob's progress |
 | `pace` | answers a follower that asks whether this node is too slow |
 | `read_ahead` | starts the transfers that a runtime will ask for next |

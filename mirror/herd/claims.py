@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from gossip import UnansweredError
 from mirror import released
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from typing import Any
 
-    from gossip import Node
     from mirror.cluster.roster import Roster
     from mirror.herd.messages import Question, Small, Verdict
     from mirror.herd.pace import Pace
@@ -50,6 +49,14 @@ _PING: Final = Release(Scope.CLUSTER, "", End.LOST)
 
 log = logging.getLogger(__name__)
 __getattr__ = released.names_of(__name__)
+
+
+class Members(Protocol):
+    """The other members, asked over gossip."""
+
+    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
+        """Return a member's answer. Raises `gossip.UnansweredError`."""
+        ...
 
 
 class Coordinator:
@@ -85,7 +92,7 @@ class Claims:
 
     def __init__(
         self,
-        members: Node,
+        members: Members,
         roster: Callable[[], Roster],
         closed_s: Callable[[str], float] = lambda _name: 0.0,
         late: Callable[[list[str]], None] = lambda _names: None,

@@ -21,11 +21,3 @@ class Answer(Protocol):
     def cut(self) -> None:
         """End the download here."""
         ...
-
-
-class Members(Protocol):
-    """The other members' applications."""
-
-    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
-        """What a member answers. Raises `gossip.UnansweredError`."""
-        ...

@@ -1,4 +1,4 @@
-"""Questions that an earlier release sends together get the answers that each would have got alone."""
+"""Questions that travel together get the answers that each would have got alone."""
 
 import asyncio
 
@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from gossip import UnansweredError
 from gossip.wire.messages import QUESTION_BYTES_MAX
-from mirror.herd.batches import QUESTIONS_MAX, WORD, answer_batches
-from mirror.retired.batches import PART_BYTES_MAX, Batches
+from mirror.herd.batches import PART_BYTES_MAX, QUESTIONS_MAX, WORD, Batches, answer_batches
 from tests.simulated_time import run
 
 
