@@ -17,7 +17,7 @@ from mirror.cluster.protection import Protection
 from mirror.content.http_response import OPENED, read_head, read_length, read_media_type
 from mirror.content.source import Content, MemoryBody, ObservedBody, read_all
 from mirror.content.trace import What
-from mirror.content.verification import VERIFY_FIRST_BYTES_MAX, open_verified
+from mirror.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, open_verified
 from mirror.errors import (
     CorruptError,
     FullError,
@@ -85,8 +85,8 @@ HOPS_S_MAX: Final = 10.0
 """How long any other search goes on."""
 
 LAGGING_WAIT_S: Final = 30.0
-"""A lagging agent adds this to the wait that it reports for a small blob, which earns it an upload slot beyond the
-usual ones. Each further hop would cost it seconds, and the upload costs the peer little more than a refusal."""
+"""An agent adds this to the wait that it reports for a tiny blob, and for a small one while it lags. That earns it an
+upload slot beyond the usual ones: the upload costs the peer little more than a refusal, and a retry takes longer."""
 
 PART_BYTES_MAX: Final = 128 * 1024
 """The limit for a member's description of its part in a rollout, which has a few hundred names at most."""
@@ -374,7 +374,7 @@ class Peers:
         headers = {ID_HEADER: request.trace.id, **self._headers(holder, [repository])}
         if request.range is not None and method == "GET":
             headers["Range"] = str(request.range)
-        if self._is_lagging() and request.size is not None and request.size <= VERIFY_FIRST_BYTES_MAX:
+        if request.size and request.size <= (VERIFY_FIRST_BYTES_MAX if self._is_lagging() else IN_MEMORY_BYTES_MAX):
             waited_s += LAGGING_WAIT_S
         headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
         headers |= {TAKES_PIECES_HEADER: "1"} if request.gaps is not None else {}
