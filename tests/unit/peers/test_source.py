@@ -357,6 +357,14 @@ async def test_a_lagging_agent_asks_for_an_extra_slot_only_for_a_small_blob(size
     assert server.heard[0].headers.get(WAITED_HEADER.lower()) == waited
 
 
+@pytest.mark.parametrize(("size", "waited"), [(100_000, "30"), (1_000_000, None), (None, None)])
+async def test_any_agent_asks_for_an_extra_slot_for_a_tiny_blob(size, waited) -> None:
+    async with scripted(BUSY) as server, peers_at(server.url) as peers:
+        with pytest.raises(UnavailableError):
+            await peers.open(replace(BLOB, size=size))
+    assert server.heard[0].headers.get(WAITED_HEADER.lower()) == waited
+
+
 async def test_a_lagging_agent_does_not_hedge() -> None:
     async def late(heard: Heard, writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(hedging.HEDGE_S_MAX + 0.2)
