@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from gossip import UnansweredError
@@ -14,7 +14,7 @@ from mirror.content.pieces import Piece
 from mirror.content.source import Content, MemoryBody, Request, read_all
 from mirror.errors import FullError, NotFoundError, NotYetError, SourceError, TooSlowError, UnavailableError
 from mirror.herd import Claims, Coordinator, Herd, Pace
-from mirror.herd.messages import Claim, Release, Renewal, read_question
+from mirror.herd.messages import Claim, Look, Question, Release, Renewal, read_question
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
 from mirror.peers.ranking import Search
 from mirror.transfers.single_flight import PENDING_S
@@ -187,28 +187,44 @@ class FakeCluster:
         self.cut: set[str] = set()  # they reach no other zone
         self.stuck: set[str] = set()  # they do not answer as peers
         self.silent: set[str] = set()  # they do not answer as coordinators
+        self.gone: set[str] = set()  # they are silent, and the coordinators know that they have left
+        self.mute: set[str] = set()  # their own questions reach no coordinator
+        self.busy_s = 0.0  # how long a coordinator takes to answer
+        self.ahead = 0.0  # how many bytes an uploader holds back
         self.crossing_s = 0.0  # how long a peer in another zone takes to answer
         self.asked: list[tuple[str, str | None]] = []
         self.waited_s = 0.0  # what the last peer that was asked heard
         self.claims: list[Claim] = []
         self.said: list[Renewal | Release] = []
-        self.places = [Place(name, name.partition("-")[0]) for name in names]
-        self.pace = Pace(lambda _object, _position: 0.0, clock)
-        self.coordinators = {name: Coordinator(lambda _: True, self.pace, clock) for name in names}
+        self.heard: list[tuple[str, str, Question | Look]] = []  # sender, coordinator, question
+        self.claimed: list[tuple[float, str]] = []  # when, and which node
+        self.places = [Place(name, name.rpartition("-")[0]) for name in names]
+        self.paces = {name: Pace(lambda _object, _position: self.ahead, clock) for name in names}
+        self.coordinators = {
+            name: Coordinator(lambda member: member not in self.gone, self.paces[name], clock) for name in names
+        }
         self.members = [Holder(Target(each.name, "1"), each.name, each.zone) for each in self.places]
+
+    def roster(self, name: str) -> Roster:
+        me = next(each for each in self.places if each.name == name)
+        return Roster(me, [each for each in self.places if each != me])
+
+    def claims_of(self, name: str, is_closed: Callable[[str], bool] = lambda _: False) -> Claims:
+        roster = self.roster(name)
+        return Claims(self.node(name), lambda: roster, lambda member: float(is_closed(member)))
+
+    def node(self, name: str) -> _Node:
+        return _Node(self, name)
 
     def herd(
         self, name: str, *, hands_over: bool = True, out_of_reach: Collection[str] = (), closed: Collection[str] = ()
     ) -> Herd:
-        me = next(each for each in self.places if each.name == name)
-        roster = Roster(me, [each for each in self.places if each != me])
-        node = _Node(self, name)
+        node = self.node(name)
         return Herd(
             node,
             _Uplink(self, name),
             node,
-            Claims(node, lambda: roster, lambda member: float(member in closed)),
-            self.pace,
+            self.claims_of(name, closed.__contains__),
             hands_over=lambda _: hands_over,
             out_of_reach=lambda member: member in out_of_reach,
         )
@@ -262,12 +278,18 @@ class _Node(Listed):
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         cluster = self._cluster
         await asyncio.sleep(0.001)
-        if name in cluster.silent:
+        if self._name in cluster.mute:
+            raise UnansweredError(name)
+        if name in cluster.silent | cluster.gone or cluster.busy_s > timeout_s:
             await asyncio.sleep(timeout_s)
             raise UnansweredError(name)
+        if cluster.busy_s:
+            await asyncio.sleep(cluster.busy_s)
+        cluster.heard.append((self._name, name, read_question(payload)))
         match read_question(payload):
             case Claim() as claim:
                 cluster.claims.append(claim)
+                cluster.claimed.append((asyncio.get_running_loop().time(), self._name))
             case Renewal() | Release() as word:
                 cluster.said.append(word)
         return cluster.coordinators[name].answer(self._name, payload)

@@ -62,7 +62,7 @@ MUTANTS = (
     Mutant(
         "members that do not look at whose an object is are asked all the same",
         "mirror/peers/source.py",
-        "if protection and not (holder.protects or protection.covers(repository.registry)):",
+        "if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):",
         "if False:",
     ),
     Mutant(

@@ -17,9 +17,9 @@ from mirror.peers.audit import Audits
 from mirror.peers.quarantine import TrustedIndex
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import LastResort, Peers
+from tests.fakes import FakeRegistry
 from tests.herds import Listed
 from tests.serving import answering, scripted
-from tests.unit.peers.test_last_resort import Registry
 from tests.unit.peers.test_quarantine import Scene
 
 DATA = random.Random(1).randbytes(8_100_000)
@@ -61,13 +61,13 @@ async def test_a_suspect_serves_the_blob_when_the_registry_does_not(failure):
     async with suspect_serving(DATA) as (_, index, peers):
         with pytest.raises(NotFoundError):
             await peers.open(REQUEST)
-        content = await LastResort(Registry(failure), peers, index.suspects).open(REQUEST)
+        content = await LastResort(FakeRegistry(failure=failure), peers, index.suspects).open(REQUEST)
         assert await read_all(content.body, len(DATA)) == DATA
 
 
 async def test_the_client_gets_to_authenticate_before_a_suspect_is_used():
     async with suspect_serving(DATA) as (_, index, peers):
-        source = LastResort(Registry(RefusedError(401, (), b"")), peers, index.suspects)
+        source = LastResort(FakeRegistry(failure=RefusedError(401, (), b"")), peers, index.suspects)
         with pytest.raises(RefusedError):
             await source.open(REQUEST)
         content = await source.open(replace(REQUEST, authorization="Bearer refused"))
@@ -78,4 +78,4 @@ async def test_a_blamed_holder_is_no_last_resort():
     async with suspect_serving(DATA) as (quarantine, index, peers):
         quarantine.blame(DIGEST, ["ann"])
         with pytest.raises(UnavailableError, match="down"):
-            await LastResort(Registry(UnavailableError("down")), peers, index.suspects).open(REQUEST)
+            await LastResort(FakeRegistry(failure=UnavailableError("down")), peers, index.suspects).open(REQUEST)
