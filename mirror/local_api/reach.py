@@ -22,6 +22,7 @@ from gossip import Knock
 from mirror.cluster.index import PEER_PORT
 from mirror.errors import UnavailableError
 from mirror.local_api.routes import QuestionError
+from mirror.peers.sample import APART_HEADER
 from mirror.seeds.joining import seed_places
 
 if TYPE_CHECKING:
@@ -46,7 +47,8 @@ LARGE_S: Final = 1.5
 """For this much: 32 kB/s."""
 PACKET_BYTES_MAX: Final = 9000
 PACKET_BYTES_STEP: Final = 32
-HEADERS_BYTES: Final = 52 + 19
+TCP_IP_BYTES: Final = 52
+HEADERS_BYTES: Final = TCP_IP_BYTES + 19
 """What IP, TCP and the first and last line of an answer's head add to its headers and body."""
 REFUSED: Final = "it does not take this node for a member"
 
@@ -181,7 +183,7 @@ class Reach:
             else:
                 arrives = size
                 head = sum(len(f"{name}: {value}\r\n") for name, value in answer.items())
-                packet = size + head + HEADERS_BYTES
+                packet = size + (TCP_IP_BYTES if APART_HEADER in answer else head + HEADERS_BYTES)
         return packet
 
     async def _try_seed(self, host: str, port: int) -> Port:
