@@ -108,7 +108,7 @@ async def with_containerd(pulls: int, registry_s: float) -> None:
             figure(f"a pull {side}, median", 1000 * statistics.median(times), "ms")
         for side in (proxied, mirrored):
             ratio = statistics.median(ours / theirs for ours, theirs in zip(took[side], took[direct], strict=True))
-            figure(f"extra time {side}, median", 100 * (ratio - 1), "%", 3)
+            figure(f"extra time {side}, median", 100 * (ratio - 1), "%")
 
 
 async def main(pulls: int, away_s: float, registry_s: float, without: str) -> None:
