@@ -431,10 +431,10 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     )
     stack.push_async_callback(claims.aclose)
     contacts, piece_pace = Contacts(settings.name, random.Random()), PiecePace()  # noqa: S311 (spreads load)
-    givers = PieceDownloader(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
-    stack.push_async_callback(givers.aclose)
+    pieces = PieceDownloader(peers, index, contacts, piece_pace, zone=settings.zone, rng=random.Random())  # noqa: S311
+    stack.push_async_callback(pieces.aclose)
     herd = Herd(
-        givers,
+        pieces,
         content_upstream,
         index,
         claims,

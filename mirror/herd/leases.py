@@ -60,8 +60,8 @@ STARVED_S: Final = 3.0
 replaced. Its successor downloads from other zones, or waits for them too."""
 NEARLY_S: Final = 1.0
 """So long before that, the successor waits instead of following, which would bring it back later. That saves a zone
-half a second when its leader is stuck, and 0.4 F/u where 5 % of 150 nodes die. It can cost a second copy if the first
-byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`)."""
+half a second when its leader is stuck, and 0.4 download times where 5 % of 150 nodes die. It can cost a second copy
+if the first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`)."""
 AHEAD_BYTES: Final = 8_000_000
 """A leader so far ahead of the follower that lost it is not stuck: its client pauses, or their connection broke."""
 GONE_S: Final = 2.5

@@ -84,7 +84,7 @@ HOPS_S: Final = 1.5
 HOPS_S_MAX: Final = 10.0
 """How long any other search goes on."""
 
-LAGGING_WAIT_S: Final = 30.0
+EXTRA_SLOT_WAIT_S: Final = 30.0
 """An agent adds this to the wait that it reports for a tiny blob, and for a small one while it lags. That earns it an
 upload slot beyond the usual ones: the upload costs the peer little more than a refusal, and a retry takes longer."""
 
@@ -375,7 +375,7 @@ class Peers:
         if request.range is not None and method == "GET":
             headers["Range"] = str(request.range)
         if request.size and request.size <= (VERIFY_FIRST_BYTES_MAX if self._is_lagging() else IN_MEMORY_BYTES_MAX):
-            waited_s += LAGGING_WAIT_S
+            waited_s += EXTRA_SLOT_WAIT_S
         headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
         headers |= {TAKES_PIECES_HEADER: "1"} if request.gaps is not None else {}
 

@@ -526,23 +526,14 @@ async def test_an_old_agents_forgotten_pull_looks_like_the_import_of_an_old_arch
     assert endings[0] == endings[1]
 
 
-async def test_an_import_of_an_outdated_copy_is_not_taken_for_a_pull(released, tmp_path):
-    world, importer, puller, copier = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+@pytest.mark.parametrize("named_elsewhere", [True, False])
+async def test_an_import_over_a_copy_by_digest_is_not_taken_for_a_pull(named_elsewhere, released, tmp_path):
+    world, old, puller, copier = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
     await restart_in_an_outage(world, puller, copier)
     archive = world.build(*ARCHITECTURES)
-    for machine, tag in ((importer, PUBLISHED), (copier, None), (copier, PUBLISHED)):
+    for machine, tag in [(old, PUBLISHED)] * named_elsewhere + [(copier, None), (copier, PUBLISHED)]:
+        world.now += 0 if named_elsewhere else 3 * SKEW_S  # without another name, only the dates tell it from a pull
         machine.store(archive, tag, pulled=tag is None)
-        await world.settle()
-    assert await puller.agent.resolve(PUBLISHED) == world.published
-
-
-async def test_an_import_of_an_image_that_was_pulled_by_digest_is_not_taken_for_a_pull(released, tmp_path):
-    world, _, puller, importer = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
-    await restart_in_an_outage(world, puller, importer)
-    archive = world.build(*ARCHITECTURES)
-    for tag in (None, PUBLISHED):
-        world.now += 3 * SKEW_S
-        importer.store(archive, tag, pulled=tag is None)
         await world.settle()
     assert await puller.agent.resolve(PUBLISHED) == world.published
 
