@@ -18,6 +18,7 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.access.policy import Policy
+from mirror.content.threads import in_thread_or_here
 from mirror.runtimes.existing_hosts import host_files, take_over
 from mirror.settings.settings import Settings, SettingsError
 from mirror.settings.spelling import other_names
@@ -111,12 +112,12 @@ class LiveSettings:
 
     async def watch(self) -> None:
         """Keep to what the files say, for as long as the agent runs."""
-        seen = await asyncio.to_thread(self._signature)
+        seen = await in_thread_or_here(self._signature)
         await self._read_again(only_changes=True)  # the files were read before the agent started, which takes seconds
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._wanted.wait(), to_tick(POLL_S))
-            now = await asyncio.to_thread(self._signature)
+            now = await in_thread_or_here(self._signature)
             if self._wanted.is_set() or now != seen:
                 self._wanted.clear()
                 # What changes while this is read is read again at the next look, and so are files that are new to us.
@@ -129,7 +130,7 @@ class LiveSettings:
     async def _read_again(self, told: str = "", *, only_changes: bool = False) -> None:
         """Put in force what the files say; a refusal that was `told` already is not told again."""
         try:
-            settings = await asyncio.to_thread(self._load)
+            settings = await in_thread_or_here(self._load)
         except SettingsError as error:
             self._refusal = str(error)
             if self._refusal != told:
@@ -137,7 +138,7 @@ class LiveSettings:
                 log.error("the settings stay as they are: %s", error)
             return
         self._refusal = ""
-        taken = await asyncio.to_thread(_taken, settings)
+        taken = await in_thread_or_here(_taken, settings)
         if only_changes and (settings, taken) == (self._settings, self._taken):
             return
         if settings.mirroring != self._settings.mirroring:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.cluster.keys import TagElement, TagFact, content_key, fact_key, incomplete_key, parse_fact, tag_group
 from mirror.cluster.meaning import Fact, Origin, decide, recall
-from mirror.content.threads import in_thread
+from mirror.content.threads import in_thread_or_here
 from mirror.errors import UnavailableError
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 from mirror.stores.inventory import Inventory, take_inventory
@@ -311,7 +311,7 @@ class TagNotes:
     async def _take_inventories(self, digests: list[Digest]) -> list[bytes]:
         """Returns the tags of these images."""
         events_before = self._content_events
-        found = await in_thread(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
+        found = await in_thread_or_here(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
         groups: list[bytes] = []
         for digest, inventory in zip(digests, found, strict=True):
             if image := self._images.get(digest):

@@ -17,6 +17,7 @@ import logging
 import os
 import time
 from collections import OrderedDict
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -24,7 +25,7 @@ from asyncinotify import Inotify, Mask
 
 from mirror import released
 from mirror.content.source import Content, FileBody
-from mirror.content.threads import in_thread, in_thread_or_here
+from mirror.content.threads import NoThreadError, in_thread, in_thread_or_here
 from mirror.errors import NotFoundError, UnavailableError
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
@@ -58,6 +59,7 @@ STEP_BLOBS: Final = 1024
 TAG_REFRESH_S: Final = 60
 """A tag that still means the same is written again only after this time, since each write rewrites index.json."""
 
+THREAD_RETRY_S: Final = 1.0
 RESCAN_INTERVAL_S: Final = 60.0
 """How often the directory is listed when the kernel has no inotify left to give."""
 
@@ -446,9 +448,12 @@ class OciLayout:
                         inotify.add_watch(directory, _CHANGES)
                     await self._rescan()
                     await self._hear(inotify)
+            except NoThreadError:
+                await asyncio.sleep(THREAD_RETRY_S)
             except OSError as error:
                 _log.warning("cannot watch %s (%s), so it is listed again and again", self._files.path, error)
-                await self._rescan()
+                with suppress(NoThreadError):
+                    await self._rescan()
                 await asyncio.sleep(RESCAN_INTERVAL_S)
 
     async def _hear(self, inotify: Inotify) -> None:
@@ -486,6 +491,6 @@ class OciLayout:
 
     async def _reread_index(self) -> None:
         try:
-            self._adopt(await in_thread(self._files.read_index))
+            self._adopt(await in_thread_or_here(self._files.read_index))
         except (BrokenIndexError, OSError) as error:
             _log.warning("%s is not read: %s", self._files.index, error)
