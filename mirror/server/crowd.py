@@ -51,7 +51,8 @@ class Crowd:
         log.warning("%d requests wait, %d of them for %s: one is sent there itself", count, len(waiting), registry)
         limit = waiting[0]
         self._remove(registry, limit)
-        limit.reschedule(asyncio.get_running_loop().time())
+        if not limit.expired():  # the oldest request may be timing out by itself
+            limit.reschedule(asyncio.get_running_loop().time())
 
     def _remove(self, registry: str, limit: asyncio.Timeout) -> None:
         self._waiting[registry].remove(limit)

@@ -52,3 +52,23 @@ async def test_who_is_out_of_time_or_cancelled_leaves() -> None:
     await asyncio.wait([task])
     assert task.cancelled()
     assert not crowd._waiting
+
+
+async def test_a_request_is_served_while_the_oldest_one_is_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(crowd_module, "WAITING_MAX", 1)
+    crowd, closing, closed = Crowd(), asyncio.Event(), asyncio.Event()
+
+    async def hang() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            closing.set()
+            await closed.wait()
+
+    oldest = asyncio.create_task(in_crowd(0.01, hang(), crowd, "hangs"))
+    await closing.wait()
+    assert await in_crowd(60, asyncio.sleep(0, "answer"), crowd, "hangs") == "answer"
+    closed.set()
+    with pytest.raises(UnavailableError):
+        await oldest
+    assert not crowd._waiting
