@@ -40,6 +40,7 @@ class FakeRegistry:
     fails_at: int | None = None
     failures: list[SourceError] = field(default_factory=list)
     opened: list[Request] = field(default_factory=list)
+    answered: int = 0
     closed: int = 0
     unshared: int = 0
     origin: str = "upstream"
@@ -71,6 +72,7 @@ class FakeRegistry:
         data = self._find(request)
         positions = request.range.resolve(len(data)) if request.range else range(len(data))
         is_small = self.objects is not None and self.breaks_after is None and len(positions) < 10**6
+        self.answered += not is_small
         return Content(
             Descriptor(OCTET_STREAM, request.digest, len(data)),
             positions,

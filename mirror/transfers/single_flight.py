@@ -231,47 +231,43 @@ class Transfers:
         | fits into the spool | a spool file |
         | does not fit | a relay; memory if it is small; nowhere (None) with `verify` |
         """
-        whole = replace(request.in_part(None), hashes=not verify)
+        key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as unless_used:
             if instead_of is not None:
                 await instead_of.release()
-            replaced = self._transfers.get(_key(request))
+            replaced = self._transfers.get(key)
             if replaced is not None and not replaced.readers:
                 await replaced.aclose()  # no request will find it, and it takes space in the spool
             file, gaps = None if verify else await self._file_with_gaps(whole), None
             if file is not None:
                 unless_used.push_async_callback(file.abort)
-                gaps = Gaps(file, whole.size or 0)
+                gaps = opening.gaps = Gaps(file, whole.size or 0)
                 unless_used.push_async_callback(partial(gaps.stop, for_good=True))
-                whole = replace(whole, gaps=gaps)
-                opening.gaps = gaps
-            content = await source.open(whole)
+            content = await source.open(replace(whole, gaps=gaps))
             content.only_reader &= instead_of is None and not content.partial
-            is_small = hashed_on_its_way(whole, content.descriptor.size)
-            key, size = _key(request), content.descriptor.size
-            if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
-                await unless_used.aclose()
-                file = gaps = None
-            if content.only_reader and isinstance(file, SpoolFile):
-                unless_used.pop_all()
-                return self._relay(whole, source, content, file)
-            if file is None:
-                file = await self._store.ingest(whole, size) if content.positions and size is not None else None
-                if file is None and self._small.keep(key, content) and (small := self._small.open(key, request)):
-                    return small
-                file = file or await self._spool_file(content, verify=verify or is_small)
+            needs_hash = verify or hashed_on_its_way(whole, content.descriptor.size)
+            try:
+                if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
+                    await unless_used.aclose()
+                    file = gaps = None
+                if file is None:
+                    file = await self._file_for(whole, content, needs_hash=needs_hash)
+            except BaseException:
+                await content.body.aclose()
+                raise
+            unless_used.pop_all()
+            if content.only_reader and gaps is not None and isinstance(file, SpoolFile):
+                return self._relay(replace(whole, gaps=gaps), source, content, file)
             if file is not None:
                 self._add(replace(whole, gaps=gaps), source, content, file)
-                unless_used.pop_all()
         if file is not None:
             return await self.join(request)
-        if not (verify or is_small):
-            return self._relay(replace(whole, gaps=None), source, content, None)
+        if small := self._small.open(key, request):
+            return small
+        if not needs_hash:
+            return self._relay(whole, source, content, None)
         content.unshared()
-        if verify:
-            await content.body.aclose()
-            return None
-        return await _verified_in_memory(content, request)
+        return await _verified_in_memory(content, request, verify=verify)
 
     def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
         """Pass a response on without a copy. That of an only reader becomes a transfer when a peer asks for it."""
@@ -306,17 +302,18 @@ class Transfers:
             del self._openings[key]
             opening.over.set()
 
-    async def _spool_file(self, content: Content, *, verify: bool) -> Ingest | None:
-        """A spool file for the response; None if it is to be relayed, or the spool is full."""
-        digest, size = content.descriptor.digest, content.descriptor.size
-        if content.positions and size is not None and (verify or not content.only_reader):
-            try:
-                await self._spool.prepare(size)
-            except BaseException:
-                await content.body.aclose()
-                raise
-            return self._spool.take(digest, size, verify=verify)
-        return None
+    async def _file_for(self, request: Request, content: Content, *, needs_hash: bool) -> Ingest | None:
+        """The file for an open response. None if it stays in memory, is to be relayed, or the spool is full."""
+        size = content.descriptor.size
+        if not content.positions or size is None:
+            return None
+        if file := await self._store.ingest(request, size):
+            return file
+        needs_copy = needs_hash or not content.only_reader
+        if self._small.keep(_key(request), content) or not needs_copy:
+            return None
+        await self._spool.prepare(size)
+        return self._spool.take(request.digest, size, verify=needs_hash)
 
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
         """The file for a blob that may come in pieces; None when it comes as a stream, in a chain or a tree.
@@ -413,8 +410,11 @@ class _Opening:
         self.gaps: Gaps | None = None
 
 
-async def _verified_in_memory(content: Content, request: Request) -> Content | None:
-    """A small blob for which the spool has no space, from the open response; None if that fails."""
+async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
+    """A small blob for which the spool has no space, from the open response. None if that fails, or with `verify`."""
+    if verify:
+        await content.body.aclose()
+        return None
 
     async def opened(_: Request) -> Content:
         return content

@@ -14,7 +14,8 @@ import random
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import patch
@@ -50,11 +51,10 @@ def run(seed: int, ways: Sequence[Way] = WAYS, site: str = "", tries: int = TRIE
     return uvloop.run(_run(seed, ways, site, tries))
 
 
-async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome:
-    outcome = Outcome()
-    before, began = Counter([*open_files(), os.devnull]), time.monotonic()
+@contextmanager
+def small_scale() -> Iterator[None]:
+    """Two nodes exchange pieces of small blobs, and nothing waits for long."""
     with (
-        tempfile.TemporaryDirectory(prefix="skvaller-faults-") as directory,
         patch("mirror.transfers.transfer.LINGER_S", 0.05),
         patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
         patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 512 * 1024),
@@ -62,6 +62,16 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
         patch("mirror.upstream.refusals.RETRY_S", 0.0),
         patch("mirror.herd.claims.YOUNG_S", 0.0),
         patch("mirror.app.Watchdog"),  # a machine that runs other tests as well may hold this process up for seconds
+    ):
+        yield
+
+
+async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome:
+    outcome = Outcome()
+    before, began = Counter([*open_files(), os.devnull]), time.monotonic()
+    with (
+        tempfile.TemporaryDirectory(prefix="skvaller-faults-") as directory,
+        small_scale(),
         Injection() as injection,
     ):
         async with scene(Path(directory)) as here:
@@ -132,12 +142,12 @@ class Trial:
         return reached
 
 
-async def gone(before: Counter[str]) -> list[str]:
-    """What is still open that was not before, once there was time to close it."""
+async def gone(before: Counter[str], held: Callable[[], Collection[object]] = tuple) -> list[str]:
+    """What is still open that was not before, or is still `held`, once there was time to close it."""
     left: list[str] = []
     until = time.monotonic() + SETTLE_S
     while time.monotonic() < until:
-        left = list((Counter(open_files()) - before).elements())
+        left = [*(Counter(open_files()) - before).elements(), *map(repr, held())]
         if not left:
             break
         await asyncio.sleep(0.01)
