@@ -87,7 +87,7 @@ class Pull:
         self._herd = herd
         self._alone = Unshared(herd)
         self._shared = Shared(transfers, herd, self._alone)
-        self._beside_store = _BesideStore(self._alone)
+        self._store_fallback = _StoreFallback(self._alone)
         self._transfers = transfers
         self._quarantine = quarantine
         self._relayed_by = relayed
@@ -164,11 +164,11 @@ class Pull:
         return await self._transfers.open(request, holder, alone, verify=False)
 
     async def _stored(self, request: Request) -> Content | None:
-        if self._beside_store.lacks(request.digest):
+        if self._store_fallback.lacks(request.digest):
             request.trace.note(What.UNAVAILABLE, "store")
             return None
         try:
-            return resuming(self._beside_store, request, await self._store.open(request))
+            return resuming(self._store_fallback, request, await self._store.open(request))
         except NotFoundError:
             request.trace.note(What.ABSENT, "store")
         except SourceError as error:
@@ -183,19 +183,19 @@ class Pull:
             asking = self._asking.get(digest)
             if asking is None and (relays := self._quarantine.to_ask(digest)):
                 asking = self._asking[digest] = asyncio.create_task(self._relayed_by(registry, digest, relays))
-                asking.add_done_callback(partial(self._told, digest))
+                asking.add_done_callback(partial(self._record_origins, digest))
             if asking is None:
                 return
             await asyncio.wait([asking])
 
-    def _told(self, digest: Digest, asking: asyncio.Task[tuple[set[str], bool]]) -> None:
+    def _record_origins(self, digest: Digest, asking: asyncio.Task[tuple[set[str], bool]]) -> None:
         del self._asking[digest]
         if not asking.cancelled():
-            givers, all_said = asking.result()
-            self._quarantine.told(digest, givers, all_said=all_said)
+            origins, _all_answered = asking.result()
+            self._quarantine.told(digest, origins)
 
 
-class _BesideStore:
+class _StoreFallback:
     """The source that continues when a file of the store cannot be read. It remembers those files."""
 
     def __init__(self, source: Source) -> None:

@@ -244,6 +244,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.upstream.connecting.Connector": "mirror.retired.registry_connection.Connector",
     "mirror.upload_slots.RAISE_S": "mirror.peers.upload_slots.WAIT_S",
     "mirror.upstream.REDIRECTS_MAX": "mirror.upstream.client.REDIRECTS_MAX",
+    **{f"mirror.{module}.Bell": "mirror.retired.bell.Bell" for module in ("transfer", "transfers.transfer")},
     "mirror.trail.read_member": "mirror.peers.headers.read_member",
     **{f"mirror.transfer.{name}": f"mirror.transfers.writer.{name}" for name in ("END_S", "GATHERED_BYTES_MAX")},
 }

@@ -10,6 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Protocol
 
 from mirror import released
+from mirror.content.notifier import Notifier
 from mirror.swarm.pieces import Arrival, Pieces
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Gaps:
         """The tasks that write pieces."""
         self.writing = asyncio.Lock()
         """Held during each write: the kernel allows one at a time, and other threads would spin."""
-        self._changed = asyncio.Event()
+        self._changed = Notifier()
 
     @property
     def reached(self) -> int:
@@ -96,8 +97,7 @@ class Gaps:
 
     def ring(self) -> None:
         """Wake the tasks in `changed`."""
-        event, self._changed = self._changed, asyncio.Event()
-        event.set()
+        self._changed.notify()
 
     async def changed(self) -> None:
         """Wait until more bytes have arrived, or the download has ended."""

@@ -130,7 +130,7 @@ def _blob(file: int, size: int, request: Request, broke_off: Callable[[], None] 
 
 def pull_at_hand(self: Pull, request: Request) -> Content | None:
     """What the store can open without waiting."""
-    return None if self._beside_store.lacks(request.digest) else cast("PromptSource", self._store).at_hand(request)
+    return None if self._store_fallback.lacks(request.digest) else cast("PromptSource", self._store).at_hand(request)
 
 
 def transfers_at_hand(self: Transfers, request: Request) -> Content | None:

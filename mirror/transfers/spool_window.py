@@ -40,7 +40,7 @@ class Reader(Protocol):
 class Window:
     """The part of a file from `start` on; holes before it. `changed` waits until a reader comes, moves or leaves."""
 
-    def __init__(self, file: SpoolFile, readers: set[Reader], changed: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, file: SpoolFile, readers: set[Reader], changed: Callable[[], Awaitable[object]]) -> None:
         self.start = 0
         self._file = file
         self._readers = readers

@@ -19,6 +19,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
+from mirror.content.notifier import Notifier
 from mirror.content.pieces import FilePiece
 from mirror.content.socket_to_file import GATHER_S
 from mirror.content.source import Content, MemoryBody
@@ -27,7 +29,7 @@ from mirror.content.verification import hashed_on_its_way
 from mirror.errors import LeftBehindError, NoSourceLeftError, PieceEndedError, UnavailableError
 from mirror.transfers.spool import SpoolFile
 from mirror.transfers.spool_window import Window
-from mirror.transfers.writer import Bell, Writer
+from mirror.transfers.writer import Writer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
     from mirror.content.source import Body, Request
     from mirror.stores import Ingest
     from mirror.transfers.spool_window import Reader
+else:
+    __getattr__ = released.names_of(__name__)
 
 LINGER_S: Final = 5.0
 """How long a transfer without readers stays, for a client that reconnects and for nodes that are late."""
@@ -96,10 +100,10 @@ class Transfer:
         self._was_read = False
         self.gaps = gaps
         self._waiting: dict[Callable[[], None], int] = {}  # what to call when the byte at a position can be read
-        self._stirred = Bell()  # a reader came, moved or left
+        self._readers_changed = Notifier()  # a reader joined, advanced or left
         self._window: Window | None = None
         if isinstance(file, SpoolFile) and file.room < self.size:
-            self._window = Window(file, self._readers, self._stirred.wait)
+            self._window = Window(file, self._readers, self._readers_changed.wait)
         assert gaps is None or self._window is None, "pieces come anywhere in the file"
         self.piece_bytes_max = WINDOW_PIECE_BYTES if self._window else PIECE_BYTES_MAX
         self._changed = changed
@@ -119,9 +123,9 @@ class Transfer:
         if not positions:
             return Content(content.descriptor, range(0), MemoryBody(b""), content.origin, content.holder)
         if self.joinable and request.range is not None and request.range.last is not None:
-            apart = self._open_apart(positions)
-            if apart is not None:
-                return apart
+            in_piece = self._open_in_piece(positions)
+            if in_piece is not None:
+                return in_piece
         if not self.joinable or not self._start <= positions.start <= self.written + AHEAD_BYTES_MAX:
             return None
         body = TransferBody(self, positions, gathers=verified and self._window is None)
@@ -145,7 +149,7 @@ class Transfer:
             raise LeftBehindError("the transfer that had the rest is gone")
         return TransferBody(self, positions, gathers=self._window is None)
 
-    def _open_apart(self, positions: range) -> Content | None:
+    def _open_in_piece(self, positions: range) -> Content | None:
         """Open a range within one piece that has begun to arrive, also behind a gap."""
         gaps = self.gaps
         if gaps is None or not self._start <= positions.start < gaps.has(positions.start):
@@ -155,10 +159,8 @@ class Transfer:
             return None
         if self.descriptor < 0:
             self.descriptor = self._file.reader()
-        givers = list(gaps.givers.get(piece, self.content.givers))
-        return replace(
-            self.content, positions=positions, body=_PieceBody(self, gaps, positions), source="in_flight", givers=givers
-        )
+        origins, body = list(gaps.givers.get(piece, self.content.givers)), _PieceBody(self, gaps, positions)
+        return replace(self.content, positions=positions, body=body, source="in_flight", givers=origins)
 
     async def _reach_start_in_time(self, position: int) -> None:
         """Wait for a reader's first byte. Raises `TimeoutError`, unless other pieces are only arriving first."""
@@ -226,22 +228,22 @@ class Transfer:
         while self.readable <= position:
             if self.failure is not None:
                 raise type(self.failure)(str(self.failure))
-            come = asyncio.Event()
-            self.tell_of(position, come.set)
+            arrived = asyncio.Event()
+            self.tell_of(position, arrived.set)
             try:
-                await come.wait()
+                await arrived.wait()
             finally:
-                self._waiting.pop(come.set, None)
+                self._waiting.pop(arrived.set, None)
 
     def tell_of(self, position: int, tell: Callable[[], None]) -> None:
         """Call a function once, when the byte at `position` can be read, or the transfer has failed."""
         self._waiting[tell] = position
 
-    def _tell_readers(self) -> None:
+    def _wake_readers(self) -> None:
         readable = self.readable if self.failure is None else self.size
-        for tell in [tell for tell, position in self._waiting.items() if position < readable]:
-            if self._waiting.pop(tell, None) is not None:
-                tell()
+        for wake in [wake for wake, position in self._waiting.items() if position < readable]:
+            if self._waiting.pop(wake, None) is not None:
+                wake()
 
     def unread(self) -> None:
         """The first request did not read it, so the next one counts as the first."""
@@ -252,11 +254,11 @@ class Transfer:
         if self._window is not None:
             return False
         self._foremost = self.size
-        self._stirred.ring()
+        self._readers_changed.notify()
         return True
 
     def join(self, reader: Reader) -> None:
-        """A reader comes."""
+        """Add a reader."""
         self._readers.add(reader)
         if self._lingering is not None:
             self._lingering.cancel()
@@ -264,15 +266,15 @@ class Transfer:
         self.progressed(reader)
 
     def progressed(self, reader: Reader) -> None:
-        """A reader got further."""
+        """A reader has advanced."""
         self._foremost = max(self._foremost, reader.position)
-        self._stirred.ring()
+        self._readers_changed.notify()
 
     def leave(self, reader: Reader) -> None:
-        """A reader goes."""
+        """Remove a reader."""
         self._readers.discard(reader)
         self._was_read |= reader.position == self.size
-        self._stirred.ring()
+        self._readers_changed.notify()
         if not self._readers:
             self._linger()
 
@@ -344,15 +346,15 @@ class Transfer:
         finally:
             if not self._verified or self.written < self.size:
                 self.failure = self.failure or UnavailableError("the transfer was cancelled")
-            self._changed(self)  # before a reader sees the failure, and its client comes again
-            self._tell_readers()
+            self._changed(self)  # before a reader sees the failure, and its client retries
+            self._wake_readers()
             if not self._readers:
                 self._linger()
 
-    async def make_room(self, length: int) -> None:
+    async def wait_for_space(self, length: int) -> None:
         """See `mirror.transfers.writer.Readers`, also for the next two."""
         while self.written - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps:
-            await self._stirred.wait()
+            await self._readers_changed.wait()
         if self._window is not None:
             await self._window.make_room(self.written, length)
 
@@ -368,7 +370,7 @@ class Transfer:
         if self.gaps is not None and self.gaps.in_order:
             self.gaps.written(self.written)
         # In the next turn: by then a thread brings the next bytes, while readers keep the loop busy for milliseconds.
-        asyncio.get_running_loop().call_soon(self._tell_readers)
+        asyncio.get_running_loop().call_soon(self._wake_readers)
 
 
 class _ReaderBody:

@@ -17,6 +17,7 @@ from contextlib import aclosing
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Protocol
 
+from mirror.content.notifier import Notifier
 from mirror.content.pieces import GapsPiece, SocketPiece, read_piece
 from mirror.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable, worth_waking
 from mirror.content.threads import NoThreadError
@@ -33,30 +34,12 @@ END_S: Final = 1.0
 """How long a source may take to end after its last byte."""
 
 
-class Bell:
-    """Wakes every task that waits for a change."""
-
-    _event: asyncio.Event | None = None
-
-    def ring(self) -> None:
-        """Wake them."""
-        if self._event is not None:
-            self._event.set()
-            self._event = None
-
-    async def wait(self) -> None:
-        """Wait for the next ring."""
-        if self._event is None:
-            self._event = asyncio.Event()
-        await self._event.wait()
-
-
 class Readers(Protocol):
     """What a writer needs from its transfer."""
 
     gaps: Gaps | None
 
-    async def make_room(self, length: int) -> None:
+    async def wait_for_space(self, length: int) -> None:
         """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
         ...
 
@@ -80,17 +63,17 @@ class Writer:
         self._readers = readers
         self._queue: list[bytes | SocketPiece | GapsPiece] = []
         self._queued_bytes = 0
-        self._changed = Bell()
+        self._changed = Notifier()
 
     async def run(self) -> None:
         """Write up to the last byte, then close the body. Raises `UnavailableError` if the source or the disk fails."""
         reading = asyncio.create_task(self._read())
-        reading.add_done_callback(lambda _: self._changed.ring())
+        reading.add_done_callback(lambda _: self._changed.notify())
         try:
             while self._file.written < self._size:
                 if self._queue:
                     await self._write_next()
-                    self._changed.ring()
+                    self._changed.notify()
                 elif reading.done():
                     raise reading.exception() or UnavailableError("the source ended early")
                 else:
@@ -113,7 +96,7 @@ class Writer:
                     await gaps.stop()
                 if isinstance(piece, SocketPiece | GapsPiece):
                     self._queue.append(piece)
-                    self._changed.ring()
+                    self._changed.notify()
                     while self._queue:
                         await self._changed.wait()
                     continue
@@ -123,7 +106,7 @@ class Writer:
                             await self._changed.wait()
                         self._queue.append(chunk)
                         self._queued_bytes += len(chunk)
-                        self._changed.ring()
+                        self._changed.notify()
 
     async def _write_next(self) -> None:
         piece = self._queue[0]
@@ -134,8 +117,8 @@ class Writer:
         chunks, length = [each for each in self._queue if isinstance(each, bytes)], self._queued_bytes
         del self._queue[: len(chunks)]
         self._queued_bytes = 0
-        self._changed.ring()
-        await self._readers.make_room(length)
+        self._changed.notify()
+        await self._readers.wait_for_space(length)
         if not await self._file.write(chunks):
             raise UnavailableError("the disk took no more")
         self._readers.grown()
@@ -163,7 +146,7 @@ class Writer:
         while piece.sent < piece.length:
             is_fast = 0 < length == wanted
             wanted = min(BATCH_BYTES, piece.length - piece.sent)
-            await self._readers.make_room(wanted)
+            await self._readers.wait_for_space(wanted)
             try:
                 if not is_fast:
                     enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))

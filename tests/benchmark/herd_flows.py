@@ -16,10 +16,10 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from typing import Any
 
+from mirror.content.notifier import Notifier
 from mirror.content.pieces import Piece, SocketPiece
 from mirror.errors import UnavailableError
 from mirror.peers.connection import BODY_SILENCE_S
-from mirror.transfers.transfer import Bell
 
 END_BYTES = 1.0
 """Less than this is nothing: the rounding of floating point numbers."""
@@ -47,7 +47,7 @@ class Stock:
 
     size: int
     have: float = 0.0
-    grown: Bell = field(default_factory=Bell)
+    grown: Notifier = field(default_factory=Notifier)
     failure: str = ""
     """Why it grows no more for now."""
     lineage: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ class Stock:
 
     def fail(self, why: str) -> None:
         self.failure = why
-        self.grown.ring()
+        self.grown.notify()
 
 
 @dataclass(eq=False, slots=True)
@@ -171,7 +171,7 @@ class Network:
                 flow.piece.sent = int(flow.position) - flow.begun_at
             if flow.position > flow.taken.have:
                 flow.taken.have = flow.position
-                flow.taken.grown.ring()
+                flow.taken.grown.notify()
             if flow.whole:
                 self.end(flow)
         elif now - flow.progressed_at > BODY_SILENCE_S and flow.taker.downlink:

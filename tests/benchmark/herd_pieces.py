@@ -17,6 +17,7 @@ from typing import Any
 
 from mirror.cluster.members import Holder
 from mirror.content.gaps import Gaps
+from mirror.content.notifier import Notifier
 from mirror.content.pieces import Piece, SocketPiece
 from mirror.content.source import Content, Request
 from mirror.errors import LeftBehindError, NotYetError, UnavailableError
@@ -28,27 +29,26 @@ from mirror.swarm.downloading import DOWNLOADS_MAX, Contacts, Downloader, Pace
 from mirror.swarm.pieces import Arrival, Pieces, Wanted
 from mirror.swarm.uploading import Upload, Uploader
 from mirror.transfers.single_flight import PENDING_S
-from mirror.transfers.transfer import Bell
 from tests.benchmark.herd_cluster import ROUND_TRIP_S, Cluster, Node
 from tests.benchmark.herd_flows import Flow, FlowSocket, Link, Stock
 
 
-class Ringing(Bell):
-    """Tells at once that something grew."""
+class Callback(Notifier):
+    """Calls a function instead of waking tasks."""
 
-    def __init__(self, rung: Callable[[], None]) -> None:
+    def __init__(self, notify: Callable[[], None]) -> None:
         super().__init__()
-        self.ring = rung  # type: ignore[method-assign]
+        self.notify = notify  # type: ignore[method-assign]
 
 
-SILENT = Ringing(lambda: None)
+SILENT = Callback(lambda: None)
 
 
 @dataclass(eq=False, slots=True)
 class Coming(Arrival):
     """A piece on its way, as the network moves it."""
 
-    grown: Bell = SILENT
+    grown: Notifier = SILENT
     flow: Flow | None = None
 
 
@@ -151,7 +151,7 @@ class PieceNode(Node):
         self.ways: dict[Digest, Way] = {}
         self.sought_in: dict[Digest, str] = {}
         self.came = 0.0
-        self.began = Bell()
+        self.began = Notifier()
         self.usual = Pace()
         self.takers: dict[str, Downloader] = {}
         self.giver: Uploader[Digest] = Uploader(self.pieces.get, self.usual, self._taker(link.zone).contacts)
@@ -173,7 +173,7 @@ class PieceNode(Node):
         pulling = asyncio.ensure_future(super().pull_image(digests))
         await asyncio.sleep(0)
         for digest in digests:
-            self.stocks[digest].grown = Ringing(lambda digest=digest: self._led(digest))
+            self.stocks[digest].grown = Callback(lambda digest=digest: self._led(digest))
         await pulling
 
     def request(self, digest: Digest) -> Request:
@@ -288,7 +288,7 @@ class PieceNode(Node):
         pieces.begin(piece, coming)
         self._origins[key] = giver._origins.get(key, giver.name)
         self._taking += 1
-        self.began.ring()
+        self.began.notify()
         has = giver.pieces[digest]
         given: Any = Stock(coming.size, coming.size) if has.here >> piece & 1 else giver._arrivals.get(key)
         if given is None:
@@ -339,7 +339,7 @@ class PieceNode(Node):
             if name == way.entry or led:
                 way.fail(f"{name} is gone")
             way.request.missed.add(name)
-        self.began.ring()
+        self.began.notify()
 
     def _grew(self, digest: Digest) -> None:
         pieces, stock = self.pieces[digest], self.stocks[digest]

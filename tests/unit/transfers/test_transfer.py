@@ -19,6 +19,7 @@ from typing import cast
 import aiohttp
 import pytest
 
+from mirror.content.notifier import Notifier
 from mirror.content.pieces import FilePiece, moved, read_piece
 from mirror.content.resuming import resuming
 from mirror.content.source import Content, FirstOf, Request, read_all
@@ -640,23 +641,23 @@ class Paper:
 
 
 @contextmanager
-def full_window(*readers: Somebody) -> Iterator[tuple[set[spool_window.Reader], transfer.Bell]]:
+def full_window(*readers: Somebody) -> Iterator[tuple[set[spool_window.Reader], Notifier]]:
     """A window that has no room until somebody moves, who reads it, and what is to be rung when that changes."""
     present: set[spool_window.Reader] = {*readers}
-    stirred = transfer.Bell()
-    each = spool_window.Window(cast("spool.SpoolFile", Paper()), present, stirred.wait)
+    changed = Notifier()
+    each = spool_window.Window(cast("spool.SpoolFile", Paper()), present, changed.wait)
     waiting = asyncio.create_task(each.make_room(Paper.room, PUNCH_BYTES))
-    yield present, stirred
+    yield present, changed
     waiting.cancel()
 
 
 def test_who_comes_while_another_stands_still_is_not_left_behind_in_its_place() -> None:
     async def scene() -> None:
         stalled, newcomer = Somebody(3 * transfer.WINDOW_PIECE_BYTES), Somebody(0)
-        with full_window(Somebody(Paper.room), stalled) as (present, stirred):
+        with full_window(Somebody(Paper.room), stalled) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.1)
             present.add(newcomer)
-            stirred.ring()
+            changed.notify()
             await asyncio.sleep(0.2)
             assert (stalled.left_behind, newcomer.left_behind) == (True, False)
             await asyncio.sleep(spool_window.HELD_UP_S)
@@ -668,13 +669,13 @@ def test_who_comes_while_another_stands_still_is_not_left_behind_in_its_place() 
 def test_who_comes_when_another_moves_in_time_gets_time_of_its_own() -> None:
     async def scene() -> None:
         slow, newcomer = Somebody(3 * transfer.WINDOW_PIECE_BYTES), Somebody(0)
-        with full_window(Somebody(Paper.room), slow) as (present, stirred):
+        with full_window(Somebody(Paper.room), slow) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.2)
             present.add(newcomer)
-            stirred.ring()
+            changed.notify()
             await asyncio.sleep(0.1)
             slow.take(transfer.WINDOW_PIECE_BYTES)
-            stirred.ring()
+            changed.notify()
             await asyncio.sleep(0.2)
             assert (slow.left_behind, newcomer.left_behind) == (False, False)
 

@@ -1,0 +1,14 @@
+"""A condition variable without a lock, for tasks of one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+
+class Notifier(asyncio.Event):
+    """Wakes the tasks that are waiting now. Unlike an event, it does not stay set."""
+
+    def notify(self) -> None:
+        """Wake them."""
+        self.set()
+        self.clear()
