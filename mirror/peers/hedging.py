@@ -47,7 +47,10 @@ class Patience:
 
 
 class Race(Generic[Asked, Given]):
-    """At most two requests at a time. On exit, the losers are cancelled, or their answers passed to `let_go`."""
+    """At most two requests at a time. On exit, the losers are cancelled, or their answers passed to `let_go`.
+
+    A caller that is cancelled during the exit cannot return the winner's answer, so that is passed to `let_go` too.
+    """
 
     def __init__(
         self,
@@ -59,16 +62,24 @@ class Race(Generic[Asked, Given]):
         self._let_go = let_go
         self._patience = patience
         self._running: dict[asyncio.Task[Given], Asked] = {}
+        self._winner: list[asyncio.Task[Given]] = []  # the last one that `next` returned
 
     async def __aenter__(self) -> Race[Asked, Given]:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        for task in self._running:
+        unused = list(self._running)
+        for task in unused:
             task.cancel()
-        for outcome in await asyncio.gather(*self._running, return_exceptions=True):
-            if not isinstance(outcome, BaseException):
-                await self._let_go(outcome)
+        try:
+            await asyncio.gather(*unused, return_exceptions=True)
+        except asyncio.CancelledError:  # `gather` raises it only after all tasks have ended
+            unused += self._winner
+            raise
+        finally:
+            for task in unused:
+                if not task.cancelled() and task.exception() is None:
+                    await self._let_go(task.result())
 
     @property
     def running(self) -> int:
@@ -87,6 +98,7 @@ class Race(Generic[Asked, Given]):
         if not done:
             return None
         task = next(each for each in self._running if each in done)
+        self._winner = [task]
         return self._running.pop(task), task
 
     async def _timed(self, asked: Asked) -> Given:

@@ -96,3 +96,20 @@ async def test_whoever_gives_the_race_up_leaves_nobody_running() -> None:
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(run(), 0.1)
     assert sorted(answers.cancelled) == ["a", "b"]
+
+
+async def test_the_winner_is_let_go_when_the_caller_is_cancelled_while_the_loser_ends() -> None:
+    answers = Answers({"a": 0.0, "b": 30.0})
+
+    async def run() -> str:
+        async with answers.race() as race:
+            race.start("a")
+            race.start("b")
+            _, winner = await race.next(may_hedge=False)
+            racing.cancel()
+            return winner.result()
+
+    racing = asyncio.create_task(run())
+    await asyncio.wait([racing])
+    assert racing.cancelled()
+    assert (answers.let_go, answers.cancelled) == (["a"], ["b"])
