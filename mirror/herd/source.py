@@ -260,6 +260,10 @@ class _Driver:
             return plan.PeersAnswered(search, error=error)
         except (NotFoundError, TimeoutError):
             return plan.PeersAnswered(search)
+        except OSError:  # this node cannot open a socket, which is no reason to end a download from the registry
+            if self._rest is None:
+                raise
+            return plan.PeersAnswered(search)
         if self._rest not in (None, content.positions):
             await self._discard()
             return plan.PeersAnswered(search)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
@@ -523,6 +524,24 @@ def test_a_node_leaves_the_registry_for_a_peer_that_has_finished_meanwhile(serve
         assert content.givers == ["upstream", "a-1"][: 1 + serves]
         await asyncio.sleep(0.5)
         assert {word.end for word in cluster.said if isinstance(word, Release)} == {End.LOST if serves else End.DONE}
+
+    play(scene)
+
+
+def test_a_node_that_cannot_open_a_socket_to_a_peer_stays_with_the_registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_socket(*_: object) -> None:
+        raise OSError(errno.EMFILE, "too many open files")
+
+    async def scene() -> None:
+        cluster = await settled(["a-1", "a-2"])
+        cluster.registry = FakeRegistry(chunk_s=0.1)
+        herd = cluster.herd("a-2")
+        content = resuming(herd, BLOB, await herd.open(BLOB))
+        cluster.holding = cluster.giving = {"a-1"}
+        monkeypatch.setattr(cluster.peer, "open", no_socket)
+        assert await read_all(content.body, len(fakes.DATA)) == fakes.DATA
+        assert cluster.asked
+        assert cluster.fetched_by == ["a-2"]
 
     play(scene)
 
