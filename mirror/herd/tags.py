@@ -56,7 +56,13 @@ class SharedTags:
         begun_at = loop.time()
         while (waited_s := loop.time() - begun_at) < TIMING.hold_s:
             # The claim omits `known`: after a refusal, clients with credentials would lead one after the other.
-            match await self._claims.claim(Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)):
+            claim = Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)
+            try:
+                async with asyncio.timeout_at(begun_at + TIMING.hold_s):
+                    verdict = await self._claims.claim(claim)
+            except TimeoutError:
+                break
+            match verdict:
                 case Given(small) if small.age_s <= age_max_s:
                     if meaning := _read(small):
                         return meaning

@@ -22,6 +22,7 @@ from mirror.herd.tags import Meaning
 from mirror.oci import Descriptor, Digest, Kind, Repository, Tag
 from tests.fakes import FakeCluster
 from tests.simulated_time import run
+from tests.unit.peers.test_deadlines import starve
 
 NAMES = tuple(f"node{number:02}" for number in range(30))
 V1 = Request(Repository("registry.test", "lib/app"), Kind.MANIFEST, Tag("v1"))
@@ -186,6 +187,17 @@ def test_what_was_said_before_an_invalidation_is_not_told_to_who_knows_of_it() -
         for name in ("node01", "node02"):
             await zone.tags(name).meaning(V1, 3.0, 7)
             assert len(zone.registry.asked) == 2, "once again, for all who know"
+
+    play(Registry(), scene)
+
+
+def test_a_lagging_node_waits_for_silent_coordinators_no_longer_than_for_a_blob() -> None:
+    async def scene(zone: Zone) -> None:
+        zone.silent = set(NAMES)
+        starve(0.1)
+        answer, took_s = await zone.ask("node00")
+        assert answer == MEANT
+        assert took_s < TIMING.hold_s + 2
 
     play(Registry(), scene)
 
