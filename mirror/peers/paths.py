@@ -46,7 +46,8 @@ __getattr__ = released.names_of(__name__)
 class _Path:
     """A peer that is being probed: the sample's `size`, the running `probe`, and the `watch` that repeats it.
 
-    `cuts` end the downloads that have stalled or trickle, and are called if the probe fails.
+    `cuts` end the downloads that have stalled or trickle, and are called if the probe fails. `recovered` ends the
+    watch's pause: while a peer has a watch, no other starts, so a new failure would go unnoticed until then.
     """
 
     name: str
@@ -56,6 +57,7 @@ class _Path:
     probed_at: float = NEVER
     deadline: Deadline | None = None
     cuts: list[Callable[[str], None]] = field(default_factory=list)
+    recovered: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Paths:
@@ -163,8 +165,12 @@ class Paths:
         names, now = list(names), _now()
         for name in names:
             self.health.needed(name, now)
-        paths = [path for name, path in self._paths.items() if name in names and self.health.reason(name)]
-        due = [path for path in paths if path.probe or now - path.probed_at >= self._timing.reprobe_s_min]
+        due = []
+        for path in filter(None, map(self._paths.get, names)):
+            if not self.health.reason(path.name):
+                path.recovered.set()
+            elif path.probe or now - path.probed_at >= self._timing.reprobe_s_min:
+                due.append(path)
         await asyncio.gather(*(self._probe(path, Probe.SAMPLE, self._timing.late_s_max) for path in due))
         return not all(map(self.health.reason, names))
 
@@ -190,7 +196,11 @@ class Paths:
             if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
                 await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
             while health.reason(name):
-                await asyncio.sleep(failed_at + pause_s - _now())
+                path.recovered.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(failed_at + pause_s):
+                        await path.recovered.wait()
+                        continue
                 await self._probe(path, path.size, timing.probe_s_max)
                 failed_at, pause_s = _now(), min(2 * pause_s, timing.reprobe_s_max)
         finally:
@@ -244,6 +254,7 @@ class Paths:
                 path.cuts.pop()(reason)
         elif was_down:
             log.info("peer %s can be reached again", name)
+            path.recovered.set()
 
     async def _compare(self, name: str, connect_s: float) -> str:
         """Download the larger sample in a time that another peer's sample sets. Returns why that failed, or ""."""

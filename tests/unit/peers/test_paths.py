@@ -197,6 +197,28 @@ def test_a_request_without_another_source_opens_a_path_that_works_again() -> Non
     run(scene())
 
 
+@pytest.mark.parametrize("was", ["silent", "trickling"])
+def test_a_peer_that_fails_again_after_a_request_reopened_its_path_is_probed_at_once(was: str) -> None:
+    async def scene() -> None:
+        wires = Wires()
+        wires.rates.update(peer=20e3 if was == "trickling" else 10e6, other=10e6)
+        wires.silent = {"peer"} if was == "silent" else set()
+        wires.paths.look(["peer"], Probe.COMPARE)
+        await asyncio.sleep(3 * TIMING.reprobe_s_max)
+        probes = wires.samples["peer"]
+        while wires.samples["peer"] == probes:  # until the next of the probes that are far apart by now
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(TIMING.probe_s_max + 1)
+        assert wires.paths.closed()
+        wires.silent.clear()
+        assert await wires.paths.reopen(["peer"])
+        wires.silent.add("peer")
+        assert await wires.time_to_fail("peer") < 1.0
+        await wires.paths.aclose()
+
+    run(scene())
+
+
 def test_paths_to_others_that_have_the_same_are_checked_together() -> None:
     async def scene() -> None:
         wires = Wires("a", "b", "c")
