@@ -13,8 +13,8 @@ downloader asks the uploader, which is too slow only if it holds back bytes that
 much more to one of the two. The floor rate applies where neither is known.
 
 An agent that gets little CPU reads its answers late, and the other nodes of a busy pool are usually just as late. So
-every deadline for a peer grows with the recent lag of this agent's own event loop (`allowance_s`). The idea is the
-local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018).
+the deadlines for answers and probes grow with the recent lag of this agent's own event loop (`allowance_s`). The idea
+is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018).
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ FAILURES_IN_A_ROW: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers."""
+    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers.
+
+    The limits of a single connection are in `mirror.peers.connection`, and those of a piece in
+    `mirror.peers.piece_downloader`.
+    """
 
     lag_poll_s: float = 0.05
     """How often the event loop's lag is measured while something waits for a peer."""
@@ -44,6 +48,15 @@ class Timing:
     allowance_s_max: float = 10.0
     """Deadlines grow by `lag_factor` times the lag of the last `lag_memory_s`, up to this limit. It has to stay below
     the time after which a request goes to the registry anyway (15 s)."""
+
+    hedge_s_min: float = 0.05
+    hedge_s_max: float = 1.0
+    """The bounds of the wait before a second peer is asked. A lower minimum doubles the requests on a fast network for
+    nothing. A higher maximum lets a peer that hangs cost each pull more."""
+    hops_s: float = 1.5
+    """How long a search goes on after a peer was full or had no bytes yet. By then another node may lead."""
+    hops_s_max: float = 10.0
+    """How long any other search goes on."""
 
     late_factor: float = 4.0
     late_s_min: float = 0.2

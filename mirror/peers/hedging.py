@@ -10,13 +10,14 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
+from mirror.peers.health import TIMING, Timing
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-HEDGE_S_MIN: Final = 0.05
-HEDGE_S_MAX: Final = 1.0
-"""The bounds of the wait before a second peer is asked. A lower minimum doubles the requests on a fast network for
-nothing. A higher maximum lets a peer that hangs cost each pull more."""
+HEDGE_S_MIN: Final = TIMING.hedge_s_min
+HEDGE_S_MAX: Final = TIMING.hedge_s_max
+"""The defaults, under their released names."""
 OBSERVED: Final = 64
 """How many answers are remembered."""
 
@@ -27,7 +28,8 @@ Given = TypeVar("Given")
 class Patience:
     """The durations of recent answers, and from them how long to wait for the next."""
 
-    def __init__(self) -> None:
+    def __init__(self, timing: Timing = TIMING) -> None:
+        self._timing = timing
         self._took_s: deque[float] = deque(maxlen=OBSERVED)
 
     def note(self, took_s: float) -> None:
@@ -43,7 +45,8 @@ class Patience:
     @property
     def wait_s(self) -> float:
         """How long to wait before hedging."""
-        return min(max(self.usual_s, HEDGE_S_MIN), HEDGE_S_MAX) if self._took_s else HEDGE_S_MAX
+        timing = self._timing
+        return min(max(self.usual_s, timing.hedge_s_min), timing.hedge_s_max) if self._took_s else timing.hedge_s_max
 
 
 class Race(Generic[Asked, Given]):

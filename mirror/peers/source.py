@@ -49,6 +49,7 @@ from mirror.peers.headers import (
     Load,
     read_names,
 )
+from mirror.peers.health import TIMING
 from mirror.peers.hedging import Patience, Race
 from mirror.peers.paths import Paths
 from mirror.peers.ranking import Search
@@ -79,10 +80,9 @@ LOOK_AT: Final = 3
 HOPS_MAX: Final = 40
 """How many peers are asked on the way down a chain or tree. A chain has `mirror.peers.upload_slots.CHAIN_MAX` nodes, a
 tree's depth is the logarithm of its size, and some nodes are asked twice."""
-HOPS_S: Final = 1.5
-"""How long a search goes on after a peer was full or had no bytes yet. By then another node may lead."""
-HOPS_S_MAX: Final = 10.0
-"""How long any other search goes on."""
+HOPS_S: Final = TIMING.hops_s
+HOPS_S_MAX: Final = TIMING.hops_s_max
+"""The defaults, under their released names."""
 
 EXTRA_SLOT_WAIT_S: Final = 30.0
 """An agent adds this to the wait that it reports for a tiny blob, and for a small one while it lags. That earns it an
@@ -119,7 +119,8 @@ class Peers:
         self._ranking = ranking
         self._name = name
         self._protection = protection
-        self._patience = Patience()
+        self._timing = ranking.health.timing
+        self._patience = Patience(self._timing)
         self.paths = Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout)
         self.refused = 0
@@ -234,7 +235,8 @@ class Peers:
         async with Race(ask, _let_go, self._patience) as race:
             while True:
                 candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
-                goes_on = bool(candidates and tries) and clock() - began <= (HOPS_S if soon else HOPS_S_MAX)
+                limit_s = self._timing.hops_s if soon else self._timing.hops_s_max
+                goes_on = bool(candidates and tries) and clock() - began <= limit_s
                 if not (goes_on or race.running):
                     break
                 may_hedge = hedges and goes_on and not soon and not self._is_lagging()

@@ -17,9 +17,9 @@ from mirror.content.trace import RequestTrace, What
 from mirror.errors import FullError, NotFoundError, NotYetError, UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.peers import connection, hedging
-from mirror.peers import source as peers_module
+from mirror.peers import connection
 from mirror.peers.headers import MAC_HEADER, WAITED_HEADER, read_names, write_names
+from mirror.peers.health import TIMING, Health, Timing
 from mirror.peers.mac import PeerMac
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import TRIES_MAX, Peers
@@ -33,6 +33,7 @@ BLOB = Request(Repository("registry.test:5000", "lib/app"), Kind.BLOB, DIGEST, a
 MAC = PeerMac(b"k" * 32)
 BUSY = answering("503 Busy", ["Content-Length: 0"])
 GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
+HEDGES_SOON = Timing(hedge_s_max=0.1)
 
 
 def holder(url: str, name: str, zone: str) -> Holder:
@@ -40,9 +41,9 @@ def holder(url: str, name: str, zone: str) -> Holder:
 
 
 @asynccontextmanager
-async def peers_at(*urls: str) -> AsyncGenerator[Peers]:
+async def peers_at(*urls: str, timing: Timing = TIMING) -> AsyncGenerator[Peers]:
     """Peers that are asked in the order given: each is in a zone of its own behind the first, by standing."""
-    ranking = PeerRanking("zone", random.Random(1), asyncio.get_running_loop().time)
+    ranking = PeerRanking("zone", random.Random(1), asyncio.get_running_loop().time, Health(timing))
     holders = [holder(url, f"peer-{number}", "zone" if not number else "elsewhere") for number, url in enumerate(urls)]
     async with Peers(Listed(holders), MAC, ranking, "me") as peers:
         yield peers
@@ -119,13 +120,10 @@ async def test_a_peer_that_broke_off_in_the_same_answer_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("herd", [False, True])
-async def test_a_second_peer_is_asked_when_the_first_is_slow_to_answer(
-    monkeypatch: pytest.MonkeyPatch, herd: bool
-) -> None:
-    monkeypatch.setattr(hedging, "HEDGE_S_MAX", 0.1)
+async def test_a_second_peer_is_asked_when_the_first_is_slow_to_answer(herd: bool) -> None:
     request = replace(BLOB, trace=RequestTrace(), hashes=True)
     async with scripted(hang) as slow, scripted(GOOD) as good:
-        async with peers_at(slow.url, good.url) as peers, asyncio.timeout(1):
+        async with peers_at(slow.url, good.url, timing=HEDGES_SOON) as peers, asyncio.timeout(1):
             holders = peers._index.holders(DIGEST)
             content = await (peers.open_from(holders, request, Search()) if herd else peers.open(request))
             assert await read_all(content.body, 1000) == DATA
@@ -246,10 +244,7 @@ async def test_children_in_another_zone_are_passed_over_by_those_who_keep_to_the
         assert not child.heard
 
 
-async def test_what_is_read_whole_before_it_is_given_is_not_fetched_twice_in_a_herd(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(hedging, "HEDGE_S_MAX", 0.1)
+async def test_what_is_read_whole_before_it_is_given_is_not_fetched_twice_in_a_herd() -> None:
 
     async def slowly(heard: Heard, writer: asyncio.StreamWriter) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n"
@@ -257,17 +252,15 @@ async def test_what_is_read_whole_before_it_is_given_is_not_fetched_twice_in_a_h
             writer.write((head if not position else b"") + DATA[position : position + 10])
             await asyncio.sleep(0.03)
 
-    async with scripted(slowly) as first, scripted(GOOD) as second, peers_at(first.url, second.url) as peers:
-        content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
-        assert await read_all(content.body, 1000) == DATA
+    async with scripted(slowly) as first, scripted(GOOD) as second:
+        async with peers_at(first.url, second.url, timing=HEDGES_SOON) as peers:
+            content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
+            assert await read_all(content.body, 1000) == DATA
     assert content.holder == "peer-0"
     assert not second.heard
 
 
-async def test_one_that_another_named_may_wait_for_bytes_itself_and_is_not_hurried(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(hedging, "HEDGE_S_MAX", 0.1)
+async def test_one_that_another_named_may_wait_for_bytes_itself_and_is_not_hurried() -> None:
     request = replace(BLOB, trace=RequestTrace(), hashes=True)
     names_two = answering("503 Full", ["Skvaller-Alternatives: peer-1,peer-2", "Content-Length: 0"])
 
@@ -276,7 +269,7 @@ async def test_one_that_another_named_may_wait_for_bytes_itself_and_is_not_hurri
         await GOOD(heard, writer)
 
     async with scripted(names_two) as full, scripted(late) as child, scripted(GOOD) as other:
-        async with peers_at(full.url, child.url, other.url) as peers:
+        async with peers_at(full.url, child.url, other.url, timing=HEDGES_SOON) as peers:
             content = await peers.open_from(peers._index.holders(DIGEST)[:1], request, Search())
             assert await read_all(content.body, 1000) == DATA
     assert content.holder == "peer-1"
@@ -298,22 +291,20 @@ async def test_who_is_about_to_have_it_is_asked_again_after_the_others() -> None
     assert (search.lost, search.absent, search.barren) == (set(), {"peer-1"}, {"peer-0"})
 
 
-async def test_whom_a_full_one_names_is_not_asked_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers_module, "HOPS_S", -1.0)
-    async with scripted(FULL_NAMES_THE_SECOND) as full, scripted(GOOD) as child, peers_at(full.url, child.url) as peers:
-        with pytest.raises(FullError):
-            await peers.open_from(peers._index.holders(DIGEST)[:1], BLOB, Search())
+async def test_whom_a_full_one_names_is_not_asked_for_long() -> None:
+    async with scripted(FULL_NAMES_THE_SECOND) as full, scripted(GOOD) as child:
+        async with peers_at(full.url, child.url, timing=Timing(hops_s=-1.0)) as peers:
+            with pytest.raises(FullError):
+                await peers.open_from(peers._index.holders(DIGEST)[:1], BLOB, Search())
         assert not child.heard
 
 
-async def test_one_that_does_not_answer_for_long_keeps_nobody_from_asking_the_others(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(peers_module, "HOPS_S", 0.0)
-    async with scripted(slam) as first, scripted(GOOD) as second, peers_at(first.url, second.url) as peers:
-        content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
-        assert content.holder == "peer-1"
-        await content.body.aclose()
+async def test_one_that_does_not_answer_for_long_keeps_nobody_from_asking_the_others() -> None:
+    async with scripted(slam) as first, scripted(GOOD) as second:
+        async with peers_at(first.url, second.url, timing=Timing(hops_s=0.0)) as peers:
+            content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
+            assert content.holder == "peer-1"
+            await content.body.aclose()
 
 
 async def test_bytes_that_come_through_this_node_itself_are_not_taken_and_nobody_is_blamed() -> None:
@@ -367,7 +358,7 @@ async def test_any_agent_asks_for_an_extra_slot_for_a_tiny_blob(size, waited) ->
 
 async def test_a_lagging_agent_does_not_hedge() -> None:
     async def late(heard: Heard, writer: asyncio.StreamWriter) -> None:
-        await asyncio.sleep(hedging.HEDGE_S_MAX + 0.2)
+        await asyncio.sleep(TIMING.hedge_s_max + 0.2)
         await GOOD(heard, writer)
 
     async with scripted(late) as first, scripted(GOOD) as second, peers_at(first.url, second.url) as peers:
