@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from dataclasses import dataclass, field
 
@@ -20,7 +21,7 @@ from mirror.errors import (
     UnavailableError,
     UnusableError,
 )
-from mirror.herd.messages import Closed, End, Follow, Given, Lead, Noted, Probe, Release, Scope, Small, Wait
+from mirror.herd.messages import Closed, End, Follow, Given, Lead, Noted, Probe, Release, Scope, Seen, Small, Wait
 from mirror.herd.plan import (
     SWITCH_BYTES_MIN,
     SWITCH_TRIES_MAX,
@@ -244,6 +245,41 @@ def test_row(claim: str) -> None:
     assert len(actions) == len(expected), actions
     seen = [type(action) if isinstance(each, type) else action for action, each in zip(actions, expected, strict=True)]
     assert (node.plan.state, seen) == (state, expected)
+
+
+VERDICTS = [
+    *(Lead(), Lead(escape=True), Follow("a-ann"), Wait(1.0), Probe(), Closed(1.0, False), Closed(99.0, True)),
+    *(Given(SMALL), Given(Small("x/y", b"[]")), Seen(True), Noted(), TimedOut()),
+]
+FROM_PEERS = [NOTHING, OPENED, FULL, BARREN, CRASHED]
+ERRORS = [RefusedError(401), NotFoundError(), UnusableError(), UnavailableError(), OverQuotaError("", 2.0)]
+FROM_REGISTRY = [RegistryAnswered(error) for error in (None, *ERRORS)]
+POSSIBLE = {
+    # state: (the events that lead to it, those that the driver can send in it)
+    State.WAITING: ([], [Tick()]),
+    State.RENEWING: (TO_RENEWING, VERDICTS),
+    State.SEEKING: ([Tick()], FROM_PEERS),
+    State.CLAIMING: (TO_CLAIMING, VERDICTS),
+    State.FOLLOWING: (TO_FOLLOWING, FROM_PEERS),
+    State.CONFIRMING: (TO_CONFIRMING, VERDICTS),
+    State.PROBING: ([*TO_CLAIMING, Probe()], FROM_REGISTRY),
+    State.LEADING: (TO_LEADING, FROM_REGISTRY),
+    State.FALLBACK: ([*TO_CLAIMING, TimedOut()], FROM_REGISTRY),
+    State.FETCHING: (TO_FETCHING, [Progress(left, rival) for left in (1, MUCH) for rival in ("", "a-ann")]),
+    State.SWITCHING: ([*TO_FETCHING, Progress(MUCH, "a-ann")], FROM_PEERS),
+}
+
+
+@pytest.mark.parametrize("state", [state for state in State if state not in {State.DONE, State.FAILED}], ids=str)
+def test_every_event_that_the_driver_can_send_has_a_row(state: State) -> None:
+    before, events = POSSIBLE[state]
+    for event, late_s in itertools.product(events, (0.0, TIMING.hold_s)):
+        node = Node(zoned=state in {State.RENEWING, State.CONFIRMING})
+        node.after(*before)
+        assert node.plan.state is state
+        actions = node.after(late_s, event)
+        if node.plan.state not in {State.DONE, State.FETCHING}:
+            assert isinstance(actions[-1], Sleep | AskPeers | AskCoordinator | OpenRegistry | ProbeRegistry | Fail)
 
 
 def test_a_blob_is_not_called_unknown_when_a_peer_did_not_answer() -> None:
