@@ -41,7 +41,7 @@ def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: b
 
 
 class _LedBody(ObservedBody):
-    """The bytes, of which the leases tell how many came, also in the midst of a piece."""
+    """A body whose progress the leases report, also in the middle of a piece."""
 
     def __init__(self, body: Body, leases: Sequence[Lease], offset: int, size: int | None) -> None:
         super().__init__(body)

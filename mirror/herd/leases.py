@@ -247,7 +247,7 @@ class _Object:
             lease.renew(claim.offset, now)
         return Lead()
 
-    def takes(self, member: str, offset: int, now: float) -> None:
+    def confirm(self, member: str, offset: int, now: float) -> None:
         """A member has received its first bytes, so it keeps or regains the lease."""
         if self.lease is None or self.lease.leader != member or self.lease.done_at is not None:
             self.lead(member, offset, now)
@@ -307,7 +307,7 @@ class Leases:
         return len(self._objects)
 
     def leaders(self, object_name: str) -> list[str]:
-        """Who leads an object, as far as is known here."""
+        """The leaders of an object that this coordinator knows."""
         known = (self._objects.get((scope, object_name)) for scope in Scope)
         return [each.lease.leader for each in known if each is not None and each.lease is not None]
 
@@ -330,7 +330,7 @@ class Leases:
             return given
         lease = known.lease
         if claim.got and (lease is None or lease.leader == member or lease.has_nothing or not self._held(lease, now)):
-            known.takes(member, claim.offset, now)
+            known.confirm(member, claim.offset, now)
             return Lead()
         if lease is not None and lease.leader == member:
             if lease.doubted_at is None or claim.offset >= lease.offset:
@@ -341,8 +341,8 @@ class Leases:
         if lease is not None:
             lease.doubt(member, claim, now)
             held = self._held(lease, now)
-            if told := _behind(lease, member, claim, known, now) if held else lease.late_detour(member, claim, now):
-                return told
+            if verdict := _behind(lease, member, claim, known, now) if held else lease.late_detour(member, claim, now):
+                return verdict
         if now < known.closed_until:
             return Closed(known.closed_until - now, known.registry_closed)
         if now < known.refused_until and not claim.known:
@@ -404,7 +404,7 @@ class Leases:
             case End.REFUSED:
                 known.refused_until = now + REFUSED_S
                 if known.lease.offset:
-                    # It was the most advanced. One far behind would make all who are further wait, or escape.
+                    # It was the most advanced. A leader far behind would make the nodes ahead wait, or escape.
                     known.contest_since = now
                     known.contenders = {member: known.lease.offset}
             case End.CLOSED:

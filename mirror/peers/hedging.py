@@ -95,7 +95,7 @@ class Race(Generic[Asked, Given]):
 
     async def next(self, *, may_hedge: bool) -> tuple[Asked, asyncio.Task[Given]] | None:
         """The next request that ends, with its task. None means that it is time to start another, if `may_hedge`."""
-        assert self._running, "somebody is asked first"
+        assert self._running, "a request is started first"
         patience_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
         done, _ = await asyncio.wait(self._running, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
         if not done:

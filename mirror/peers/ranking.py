@@ -65,7 +65,7 @@ class Opinion:
 
 
 @dataclass(frozen=True, slots=True)
-class _Told:
+class _Report:
     others: int
     slots: int
     at: float
@@ -80,7 +80,7 @@ class PeerRanking:
         self._rng = rng
         self._clock = clock
         self._busy: Counter[str] = Counter()
-        self._told: dict[str, _Told] = {}
+        self._reports: dict[str, _Report] = {}
         self._swept_at = clock()
 
     def begin(self, holder: Holder) -> None:
@@ -96,7 +96,7 @@ class PeerRanking:
     def hear(self, holder: Holder, load: Load) -> None:
         """The holder reported its load, in a response whose own download has not begun yet."""
         others = max(0, load.uploads - self._busy[holder.target.name])
-        self._told[holder.target.name] = _Told(others, load.slots, self._clock())
+        self._reports[holder.target.name] = _Report(others, load.slots, self._clock())
         self._sweep()
 
     def fail(self, holder: Holder, error: UnavailableError) -> None:
@@ -132,14 +132,16 @@ class PeerRanking:
         if now - self._swept_at < SWEEP_S:
             return
         self._swept_at = now
-        self._told = {
-            name: told for name, told in self._told.items() if name in self._busy or now - told.at <= LOAD_FRESH_S
+        self._reports = {
+            name: report
+            for name, report in self._reports.items()
+            if name in self._busy or now - report.at <= LOAD_FRESH_S
         }
 
     def _load(self, holder: Holder, now: float) -> float:
         """The share of the holder's upload slots that is known to be in use."""
         busy = self._busy[holder.target.name]
-        told = self._told.get(holder.target.name)
-        if told is None or now - told.at > LOAD_FRESH_S:
-            return busy / (told.slots if told else SLOTS)
-        return (told.others + busy) / told.slots
+        report = self._reports.get(holder.target.name)
+        if report is None or now - report.at > LOAD_FRESH_S:
+            return busy / (report.slots if report else SLOTS)
+        return (report.others + busy) / report.slots

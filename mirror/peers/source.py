@@ -232,7 +232,7 @@ class Peers:
         heard_of = {holder.target.name for holder in candidates}
         clock = asyncio.get_running_loop().time
         began = clock()
-        async with Race(ask, _let_go, self._patience) as race:
+        async with Race(ask, _discard, self._patience) as race:
             while True:
                 candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
                 limit_s = self._timing.hops_s if soon else self._timing.hops_s_max
@@ -275,7 +275,7 @@ class Peers:
                     failure = self._note(holder, request, error)
                     search.lost.add(holder.target.name)
                     request.missed.add(holder.target.name)
-        raise soon or failure or self._nobody(request, holders)
+        raise soon or failure or self._no_holder_error(request, holders)
 
     def _is_lagging(self) -> bool:
         return self.paths.health.is_lagging(asyncio.get_running_loop().time())
@@ -285,7 +285,7 @@ class Peers:
         ranked = (each for each in self._ranking.ranked(holders) if not self.paths.health.reason(each.target.name))
         return list(islice(ranked, CANDIDATES_MAX))
 
-    def _nobody(self, request: Request, holders: Sequence[Holder]) -> SourceError:
+    def _no_holder_error(self, request: Request, holders: Sequence[Holder]) -> SourceError:
         """The error for a request that has no holder to ask."""
         if all(self.paths.is_open(holder.target.name) for holder in holders):
             return NotFoundError(f"no peer has {request.digest}")
@@ -476,7 +476,7 @@ class LastResort:
             raise error
 
 
-async def _let_go(answer: Content | Descriptor) -> None:
+async def _discard(answer: Content | Descriptor) -> None:
     if isinstance(answer, Content):
         await answer.body.aclose()
 

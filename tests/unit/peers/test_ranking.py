@@ -135,4 +135,4 @@ def test_names_that_are_used_no_more_are_forgotten(clock: Clock) -> None:
         ranking.fail(gone, UnavailableError("it went"))
     clock.now += SWEEP_S
     ranking.fail(holder("last"), UnavailableError("it went"))
-    assert [*ranking._busy, *ranking._told, *ranking.health._avoided] == ["busy", "busy", "last"]
+    assert [*ranking._busy, *ranking._reports, *ranking.health._avoided] == ["busy", "busy", "last"]
