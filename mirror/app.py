@@ -78,6 +78,7 @@ from mirror.page import PAGE_PREFIX, create_page
 from mirror.page.token import TokenMiddleware, read_token
 from mirror.peers.audit import Audits
 from mirror.peers.mac import KEY_LABEL, PeerMac
+from mirror.peers.paths import Paths
 from mirror.peers.piece_downloader import PieceDownloader
 from mirror.peers.piece_uploader import PieceUploader, Supply
 from mirror.peers.quarantine import Quarantine, TrustedIndex
@@ -404,7 +405,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
             members=lambda: [member.name for member in agent.node.members()],
         )
     )
-    push = await create_push(stack, agent, mac, ranking, tls) if settings.push else None
+    push = await create_push(stack, agent, mac, ranking, tls, paths=peers.paths) if settings.push else None
     registries = push.upstream if push else Upstream
     upstream = await stack.enter_async_context(registries(agent.live.registries, metrics.fetched))
     content_upstream = LastResort(upstream, peers, index.suspects)
@@ -504,7 +505,7 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
 
 
 async def create_push(
-    stack: AsyncExitStack, agent: Agent, mac: PeerMac | None, ranking: PeerRanking, tls: PeerTls | None
+    stack: AsyncExitStack, agent: Agent, mac: PeerMac | None, ranking: PeerRanking, tls: PeerTls | None, *, paths: Paths
 ) -> PushService:
     """Images that are pushed to the cluster. Their code is loaded only here."""
     from mirror.push.service import PushService  # noqa: PLC0415
@@ -512,7 +513,9 @@ async def create_push(
 
     assert agent.secret is not None, "the settings refuse push without a secret"
     index, fetched = HolderIndex(agent.node, agent.cluster), agent.metrics.fetched_from_peer
-    peers = await stack.enter_async_context(Peers(index, mac, ranking, agent.settings.name, fetched=fetched, tls=tls))
+    peers = await stack.enter_async_context(
+        Peers(index, mac, ranking, agent.settings.name, fetched=fetched, tls=tls, paths=paths)
+    )
     push = PushService(
         agent.settings,
         agent.node,

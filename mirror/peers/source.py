@@ -98,7 +98,8 @@ class Peers:
     """Content from other nodes (a `Source`), by digest only. Requests carry this node's `name`, for display.
 
     `fetched` gets a peer's zone and the number of bytes that came from it. `protection` returns the rules for private
-    images that this node enforces, and `members` the names of all other members.
+    images that this node enforces, and `members` the names of all other members. Sources that share a `ranking`
+    have to share their `paths` too, or each counts this agent's lag, and cannot probe a peer that the other found down.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class Peers:
         tls: PeerTls | None = None,
         protection: Callable[[], Protection] = Protection,
         members: Callable[[], Iterable[str]] = tuple,
+        paths: Paths | None = None,
     ) -> None:
         self._index = index
         self._fetched = fetched
@@ -121,7 +123,7 @@ class Peers:
         self._protection = protection
         self._timing = ranking.health.timing
         self._patience = Patience(self._timing)
-        self.paths = Paths(self._fetch_sample, members, ranking.health)
+        self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout)
         self.refused = 0
         """How many requests peers refused because they do not accept this node as a member."""
