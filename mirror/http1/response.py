@@ -7,6 +7,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.content.http_response import read_head, reason
 from mirror.content.pieces import SocketPiece
 from mirror.content.socket_to_file import gathering, wake_for, worth_waking
@@ -54,9 +55,14 @@ class Response:
     `length` is None for a body that is chunked or ends with the connection. `ahead` is what arrived with the head.
     """
 
+    _init_released = released.Method("peer_connection.init_response")
+
     def __init__(
         self, client: Pool, connection: Connection, head: ResponseParser, length: int | None, ahead: bytes
     ) -> None:
+        if not isinstance(head, ResponseParser):  # `PeerResponse`, called as in earlier releases
+            self._init_released(client, connection, head, length, ahead)  # type: ignore[unreachable]
+            return
         self.status, self.headers, self.length = head.status, head.headers, length
         self.parser = head
         self.silence_s: float | None = None

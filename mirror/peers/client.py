@@ -9,6 +9,7 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
+from mirror import released
 from mirror.content.http_response import reason
 from mirror.errors import UnavailableError
 from mirror.http1.connection import READ_BYTES, Connection
@@ -87,9 +88,7 @@ class PeerClient:
         """Check that the peer's machine accepts connections, even if the peer is busy. Raises `UnavailableError`."""
         (await open_socket(read_place(url), connect_s)).close()
 
-    def keep(self, connection: Connection) -> None:
-        """Take back a connection that is at the exact end of a response."""
-        self._pool.keep(connection)
+    keep = released.Method("peer_connection.keep")
 
     async def _connect(self, place: Place, within_s: float, connected: Callable[[float], None]) -> Connection:
         context = None

@@ -1,17 +1,25 @@
-"""The connections of the former peer client. `mirror.http1.connection` has replaced them."""
+"""The connections of the former peer client. `mirror.http1.connection` has replaced them.
+
+A program can still pass one to `PeerClient.keep` or to `PeerResponse`. `keep` and `init_response` adapt it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from functools import cached_property
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from mirror.content.http_response import reason
 from mirror.content.pieces import SocketPiece
 from mirror.content.throughput import received_on
 from mirror.errors import UnavailableError
+from mirror.http1 import connection as http1
 from mirror.http1.connection import READ_BYTES
+from mirror.http1.messages import ResponseParser
+from mirror.http1.response import Response
 from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S, HANDSHAKE_S, UnreachableError, open_socket
 
 if TYPE_CHECKING:
@@ -19,6 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from mirror.content.pieces import Piece
+    from mirror.http1.pool import Pool
+    from mirror.peers.client import PeerClient
     from mirror.peers.connection import Place
 
 CHUNK_BYTES: Final = 256 * 1024
@@ -82,6 +92,31 @@ async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CO
     return TlsConnection(place, reader, writer)
 
 
+def keep(self: PeerClient, connection: PlainConnection | TlsConnection) -> None:
+    """`PeerClient.keep`: take a connection that is at the exact end of a response, for the next request."""
+    connection.used = True
+    self._pool._servers[connection.adapted] = connection.place  # noqa: SLF001
+    self._pool.keep(connection.adapted)
+
+
+def init_response(  # noqa: PLR0917 - the released arguments
+    self: Response,
+    client: PeerClient,
+    connection: PlainConnection | TlsConnection,
+    head: Any,
+    length: int,
+    ahead: bytes,
+) -> None:
+    """`PeerResponse` with its released arguments. `head` has a `status`, `headers` and `keep_alive`."""
+    parser = ResponseParser(READ_BYTES, has_body=True)
+    parser.status, parser.headers, parser.keeps_connection = head.status, head.headers, head.keep_alive
+    parser.length = length
+    parser.advance(len(ahead))
+    pool = cast("Pool", SimpleNamespace(keep=lambda _: client.keep(connection)))
+    Response.__init__(self, pool, connection.adapted, parser, length, ahead)
+    self.splices, self.silence_s = True, BODY_SILENCE_S
+
+
 class PlainConnection:
     """A plain non-blocking socket."""
 
@@ -90,6 +125,11 @@ class PlainConnection:
         self.used = False
         self.failure = ""
         self._socket = plain
+
+    @cached_property
+    def adapted(self) -> http1.Connection:
+        """The same connection, as today's client uses it."""
+        return http1.Connection(self._socket)
 
     async def send(self, data: bytes) -> None:
         """Send all of it."""
@@ -143,6 +183,11 @@ class TlsConnection:
         self._writer = writer
         self._received = 0
 
+    @cached_property
+    def adapted(self) -> http1.Connection:
+        """The same connection, as today's client uses it."""
+        return _AdaptedTls(self)
+
     async def send(self, data: bytes) -> None:
         """Send all of it."""
         self._writer.write(data)
@@ -187,3 +232,37 @@ class TlsConnection:
     def close(self) -> None:
         """Close it, without the farewell that TLS has."""
         self._writer.transport.abort()
+        if "adapted" in vars(self):
+            self.adapted.socket.close()
+
+
+class _AdaptedTls(http1.Connection):
+    """The stream moves the bytes. `socket` is a duplicate of its descriptor, for socket options and for `cut`."""
+
+    def __init__(self, stream: TlsConnection) -> None:
+        try:
+            duplicate = stream._writer.get_extra_info("socket").dup()  # noqa: SLF001
+        except (AttributeError, OSError):  # the stream is closed, but may still have buffered bytes
+            duplicate = socket.socket()
+        super().__init__(duplicate)
+        self._stream = stream
+
+    @property
+    def is_plain(self) -> bool:
+        return False
+
+    async def send(self, data: bytes) -> None:
+        await self._stream.send(data)
+
+    async def receive(self, size: int = READ_BYTES) -> bytes:
+        return await self._stream._reader.read(size)  # noqa: SLF001
+
+    def poll(self, size: int = READ_BYTES) -> bytes:
+        """Nothing: a stream cannot be read without waiting."""
+        return b""
+
+    def is_quiet(self) -> bool:
+        return self._stream.is_quiet()
+
+    def close(self) -> None:
+        self._stream.close()
