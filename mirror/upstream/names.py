@@ -74,7 +74,7 @@ class _Name:
             asking = self._asking = asyncio.create_task(resolve(host, port, family))
             asking.add_done_callback(self._answered)
         await asyncio.wait({asking}, timeout=0 if self._is_silent else ANSWER_S_MAX)
-        if asking.done():
+        if asking.done() and not asking.cancelled():  # `close` cancels the look-up, but not this request
             return asking.result()
         self._is_silent = True
         if not self._addresses:

@@ -112,3 +112,16 @@ def test_a_slow_name_server_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> No
         return await ask(Names())
 
     assert run(main()) == "192.0.2.2"
+
+
+async def test_a_request_is_not_cancelled_with_the_look_up_of_a_forgotten_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(names, "NAMES_MAX", 1)
+    servers, known = Servers(monkeypatch), Names()
+    servers.address = None
+    waiting = asyncio.create_task(ask(known))
+    while not servers.asked:
+        await asyncio.sleep(0)
+    servers.address = "192.0.2.1"
+    await known.look_up("other.test", 443, socket.AF_INET)
+    (result,) = await asyncio.gather(waiting, return_exceptions=True)
+    assert isinstance(result, OSError)
