@@ -5,6 +5,7 @@ What is kept back is for gossip, probes, answers that are running, and for telli
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import resource
@@ -41,7 +42,7 @@ class Descriptors:
     """Counts what is open, but only when it may matter: between two counts each answer is charged with the most."""
 
     def __init__(self) -> None:
-        self._used = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (needs no object for each)
+        self._used = _count_open()
         self._opening = 0
         self._short = False
 
@@ -52,8 +53,7 @@ class Descriptors:
         most = limit - min(RESERVED, limit // 4)
         self._used += ANSWER_DESCRIPTORS
         if self._used + UNSEEN_MAX > most:
-            opening = (self._opening + 1) * ANSWER_DESCRIPTORS
-            self._used = len(os.listdir("/proc/self/fd")) + opening  # noqa: PTH208
+            self._used = _count_open() + (self._opening + 1) * ANSWER_DESCRIPTORS
         short, self._short = self._short, self._used > most
         if self._short:
             if not short:
@@ -86,3 +86,12 @@ class WithinLimits:
         """As the source does."""
         with self._descriptors.for_answer():
             return await self._source.open(request)
+
+
+def _count_open() -> int:
+    try:
+        return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (needs no object for each)
+    except OSError as error:
+        if error.errno in {errno.EMFILE, errno.ENFILE}:  # counting takes a descriptor too
+            return descriptor_limit()
+        raise

@@ -61,3 +61,9 @@ def test_what_others_have_open_counts() -> None:
             files.callback(os.close, os.dup(0))
         with pytest.raises(UnavailableError), descriptors.for_answer():
             pass
+
+
+def test_a_pull_is_refused_when_no_descriptor_is_left_to_count_them() -> None:
+    descriptors = Descriptors()
+    with pytest.raises(UnavailableError, match="too few"), limited_to(0), descriptors.for_answer():
+        pass
