@@ -4,7 +4,8 @@ All members have certificates of one CA, which serves only this cluster: any cer
 its name. Every request also carries the MAC of the cluster secret.
 
 The files are checked for each new connection, and read again if they have changed. If they cannot be read or do not
-match, the last good ones stay in use, because a renewal writes them one after the other.
+match, the last good ones stay in use, because a renewal writes them one after the other. Each new
+connection then tries again: a lack of descriptors or permissions can pass while the files stay the same.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ class PeerTls:
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
+        self._in_use = self._reported = self._state()
         try:
             self._server, self._client = self._read()
         except (OSError, ValueError) as error:
             raise TlsFilesError(f"the TLS files cannot be used: {in_words(error)}") from error
-        self._seen = self._state()
         self._listener = _context(files, server_side=True)
         self._listener.sni_callback = self._choose
 
@@ -61,14 +62,16 @@ class PeerTls:
 
     def _refresh(self) -> None:
         state = self._state()
-        if state == self._seen:
+        if state == self._in_use:
             return
-        self._seen = state
         try:
             self._server, self._client = self._read()
         except (OSError, ValueError) as error:
-            log.warning("the TLS files have changed and cannot be used, so the last good ones are: %s", error)
+            if state != self._reported:
+                self._reported = state
+                log.warning("the TLS files have changed and cannot be used, so the last good ones are: %s", error)
         else:
+            self._in_use = state
             log.info("the TLS files have changed, and are used from now on")
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:

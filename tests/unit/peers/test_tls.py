@@ -35,6 +35,7 @@ from mirror.server import request_limits
 from mirror.settings.settings import SettingsError, load
 from tests.herds import Listed
 from tests.serving import HOST, free_port, pouring, serving
+from tests.unit.server.test_descriptors import limited_to
 
 DATA = random.Random(3).randbytes(3_000_000)
 DIGEST = Digest.of(DATA)
@@ -147,6 +148,21 @@ async def test_files_that_are_of_no_use_leave_the_last_good_ones_in_use(
     assert "cannot be used" in caplog.text
     with pytest.raises(TlsFilesError):
         PeerTls(one)
+
+
+def test_renewed_files_are_read_again_after_a_failure_that_passes(
+    tmp_path: Path, authority: trustme.CA, caplog: pytest.LogCaptureFixture
+) -> None:
+    tls = PeerTls(write(tmp_path / "a", authority))
+    first = tls.client_context()
+    write(tmp_path / "renewed", authority)
+    for file in (tmp_path / "renewed").iterdir():
+        file.replace(tmp_path / "a" / file.name)
+    with limited_to(0):
+        without_descriptors = [tls.client_context() for _ in range(2)]
+    assert without_descriptors == [first, first]
+    assert caplog.text.count("cannot be used") == 1
+    assert tls.client_context() is not first
 
 
 async def test_a_peer_that_waits_for_bytes_itself_is_not_left(
