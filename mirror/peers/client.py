@@ -32,7 +32,7 @@ IDLE_S: Final = 30.0
 """How long a connection waits for its next use: less than `mirror.server.http_server.KEEP_ALIVE_S`, so that it is
 rarely the peer who closes it."""
 IDLE_MAX: Final = 128
-"""Idle connections to all peers together; beyond, the one that waits longest is closed."""
+"""The limit for idle connections to all peers together. Beyond it, the oldest one is closed."""
 
 
 class PeerClient:
@@ -47,7 +47,7 @@ class PeerClient:
         self._pool = Pool(IDLE_S, IDLE_MAX)
 
     async def aclose(self) -> None:
-        """Close the idle connections; the others close when their answers do."""
+        """Close the idle connections; the others close when their responses do."""
         self._pool.close()
 
     async def ask(

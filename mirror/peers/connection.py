@@ -23,10 +23,10 @@ else:
 
 CONNECT_S: Final = 1.0
 HANDSHAKE_S: Final = 2.0
-"""For TLS on top of it: a round trip, and the other side's signature."""
+"""The limit for a TLS handshake: a round trip, and the other side's signature."""
 SILENCE_S: Final = 3.0
 """How long a peer may take to answer with its first bytes. A stopped process still accepts connections (its kernel
-does), so this is what finds it out."""
+does), so only this limit detects it."""
 BODY_SILENCE_S: Final = 15.0
 """How long a body may be silent. The peer may be waiting for bytes itself, and dropping it would affect all nodes that
 follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
@@ -41,7 +41,7 @@ Place = tuple[str, str, int]
 
 
 def read_place(url: str) -> Place:
-    """The place of `http://<address>:<port>`, or `https`. Raises `UnavailableError`."""
+    """Parse `http://<address>:<port>`, or the same with `https`. Raises `UnavailableError`."""
     try:
         parts = urlsplit(url)
         return parts.scheme, str(ip_address(parts.hostname or "")), parts.port or 80

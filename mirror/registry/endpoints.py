@@ -1,7 +1,7 @@
 """The HTTP edge: a read-only OCI registry, as a Starlette app, in front of any `Source`.
 
-The same app is the client's face (its source is the whole policy of a pull), the peers' face (its source is this
-node's store) and, in the demo, the upstream registry. What a runtime is told when things go wrong matters as much
+The same app serves the client port (its source is the whole policy of a pull), the peer port (its source is this
+node's store) and, in the demo, the upstream registry. The response that a runtime gets after a failure matters as much
 as the bytes: see `mirror.errors`, and `mirror.registry.response` for what happens after the first byte.
 
 Source: OCI distribution-spec 1.1, "Pulling manifests", "Pulling blobs", "Error Codes"; `?ns=` is containerd's way
@@ -74,9 +74,9 @@ def create_registry(
 ) -> Starlette:
     """A read-only registry that answers from `source`, and from `lists` where content is to be discovered.
 
-    A mirror stands for many registries, and each request says which. An app that is one registry itself, or stands for
-    one alone, is given its name, which then goes without saying. `greet` gets the credentials (the header) of whoever
-    asks whether this is a registry, and raises `RefusedError` for those who have to say first who they are.
+    A mirror stands for many registries, and each request names one. If the app serves only one, `itself` is its name.
+    `greet` receives the Authorization header of a request for `/v2/`, and raises `RefusedError` if the client must
+    authenticate first.
 
     Every request passes through `middleware`. `admits` is ignored.
     """
@@ -108,7 +108,7 @@ class Registry:
         self._greet = greet
 
     async def version(self, http: HttpRequest) -> Response:
-        """`/v2/`: this is a registry. Where many are meant, no credentials are needed to say so."""
+        """`/v2/`: this is a registry. An app that serves many registries requires no credentials here."""
         if self._greet is not None:
             try:
                 await self._greet(http.headers.get("authorization"))
@@ -137,7 +137,7 @@ class Registry:
         self,
         scope: Scope,
         unknown: Code,
-        give: Callable[[dict[str, str], ResponseRecord], Coroutine[Any, Any, Response]],
+        respond: Callable[[dict[str, str], ResponseRecord], Coroutine[Any, Any, Response]],
     ) -> Response:
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
@@ -145,7 +145,7 @@ class Registry:
         try:
             with self._crowd.wait(self._itself or read_registry(scope), limit):
                 async with limit:
-                    return await give(headers, answer)
+                    return await respond(headers, answer)
         except RequestError as error:
             return self._error(answer, error.code, str(error))
         except RefusedError as error:
@@ -204,19 +204,19 @@ class Registry:
     def _error(
         self, answer: ResponseRecord, code: Code, message: str, headers: dict[str, str] | None = None
     ) -> Response:
-        message = message.encode(errors="backslashreplace").decode()  # a registry's bytes may be in it that are no text
+        message = message.encode(errors="backslashreplace").decode()  # it may quote a registry's invalid UTF-8
         self._answered(answer, code.status, message)
         body = error_body(code, message)
         return Response(body, status_code=code.status, media_type=JSON, headers=headers)
 
     def _answered(self, answer: ResponseRecord, status: int, message: str = "") -> None:
-        """Tell of an answer without content."""
+        """Report a response without content."""
         answer.status, answer.message, answer.first_byte_s = status, message, time.monotonic() - answer.began_at
         self._observer.answered(answer)
 
 
 def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Response:
-    """An answer of a registry, with its headers byte for byte: they were read as UTF-8, and what is not was kept.
+    """A registry's response, with its headers byte for byte: they were decoded as UTF-8 with surrogate escapes.
 
     Only control characters are left out, which some servers send and no server may (RFC 9110 section 5.5).
     """

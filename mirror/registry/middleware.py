@@ -26,11 +26,11 @@ else:
 
 _MAC: Final = MAC_HEADER.lower().encode()
 LOOPBACK_NAMES: Final = frozenset({"localhost", "127.0.0.1", "[::1]"})
-"""How clients name this machine, as a rule; any other loopback address is as good."""
+"""The usual names of this machine. Any other loopback address is accepted too."""
 
 
 class LoopbackMiddleware:
-    """Lets in clients on a loopback address that name a loopback host."""
+    """Accepts clients on a loopback address that name a loopback host."""
 
     def __init__(self, app: ASGIApp, observer: RefusalObserver) -> None:
         self._app = app
@@ -52,7 +52,7 @@ class LoopbackMiddleware:
 
 
 class PeerMacMiddleware:
-    """Lets in requests with the MAC of a member; `me` is who this node is now."""
+    """Accepts requests with the MAC of a member. `me` returns this node's current identity."""
 
     def __init__(self, app: ASGIApp, observer: RefusalObserver, mac: PeerMac, me: Callable[[], Target]) -> None:
         self._app = app
@@ -73,7 +73,7 @@ class PeerMacMiddleware:
 
 
 def is_of_member(scope: Scope, url: bytes, mac: PeerMac, me: Target) -> bool:
-    """Whether `PeerMacMiddleware` lets a request in; `url` is its path and query, and `me` is who is asked."""
+    """Whether `PeerMacMiddleware` accepts a request. `url` is its path and query, and `me` is its recipient."""
     value, byte_range = _header(scope, _MAC), _header(scope, b"range")
     return mac.verify(value, me, scope["method"], url.decode("latin-1"), byte_range)
 

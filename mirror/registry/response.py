@@ -164,7 +164,7 @@ async def _disconnected(receive: Receive) -> None:
 
 
 def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, bytes]]:
-    """The headers that say which object an answer is about, and how many bytes of it come (None: that is not known)."""
+    """The headers that describe an object. `length` is that of the body, or None if it is unknown."""
     digest = str(descriptor.digest).encode()
     headers = [
         (b"content-type", descriptor.media_type.encode("latin-1")),
@@ -180,7 +180,7 @@ def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, by
 
 
 def _is_part(content: Content, asked: ByteRange | None) -> bool:
-    """Whether the answer is the part that was asked for (206), which may be the whole.
+    """Whether the response is the requested range (206), which may be the whole object.
 
     To `bytes=0-` a whole object with a 200 would be right too, but then containerd asks for no parts in parallel.
     """

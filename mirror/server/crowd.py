@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 WAITING_MAX: Final = 512
-"""A quarter of the connections that a port has (`mirror.server.request_limits`), and more than a node's pulls take: a
-runtime asks for three layers of an image at a time."""
+"""A quarter of a port's connections (`mirror.server.request_limits`), and more than a node's pulls need: a runtime
+requests three layers of an image at a time."""
 
 log = logging.getLogger(__name__)
 

@@ -37,7 +37,7 @@ REDIRECTS_MAX: Final = 9
 IDLE_S: Final = 15.0
 """How long a connection waits for its next use; many servers close theirs soon after."""
 IDLE_MAX: Final = 64
-"""Idle connections to all servers together; beyond, the one that waits longest is closed."""
+"""The limit for idle connections to all servers together. Beyond it, the oldest one is closed."""
 
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _CERTIFICATE_REFUSED: Final = frozenset({400, 495, 496})

@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from mirror.http1.response import Response
 
 RETRY_S: Final = 1.5
-"""How long a registry that is out of order is left alone, unless it says how long. Clients wait for it for some
-seconds, once (`mirror.upstream.condition`)."""
+"""The backoff after a registry's error without Retry-After. Clients wait for that registry once, for a few
+seconds (`mirror.upstream.condition`)."""
 RETRY_QUOTA_S: Final = 60.0
-"""How long one that has had enough (429), unless it says how long. Nobody waits that long: runtimes are sent to it."""
+"""The backoff after a 429 without Retry-After. No client waits that long: runtimes fall back to the registry."""
 RETRY_S_MAX: Final = 3600.0
-"""The longest time that it can ask for. What it says may be wrong, and is asked again after this."""
+"""The limit for Retry-After, whose value may be wrong."""
 REFUSAL_BYTES_MAX: Final = 64 * 1024
 
 RELAYED_HEADERS: Final = ("WWW-Authenticate", "Content-Type", "Docker-Distribution-Api-Version", "Retry-After")
@@ -57,9 +57,9 @@ def inconclusive_unless_outage() -> Iterator[None]:
 
 
 async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:
-    """What an answer without content means. Closes the response.
+    """The error for a response without content. Closes the response.
 
-    Of a refusal the status and the challenge count: a body that breaks off or is too large is left out.
+    A refusal needs only its status and challenge, so a body that breaks off or is too large is dropped.
     """
     body = b""
     try:
@@ -84,9 +84,9 @@ async def read_failure(registry: str, response: Response, read_s_max: float) -> 
 
 
 def read_retry_s(headers: Mapping[str, str]) -> float | None:
-    """For how many seconds the registry wants to be left alone; None when it does not say.
+    """Retry-After in seconds; None if it is missing or invalid.
 
-    A date counts from the one of the answer, so that the clocks need not agree.
+    A date is relative to the response's Date, so that the clocks need not agree.
     """
     text = headers.get("Retry-After", "").strip()
     if text.isascii() and text.isdecimal():

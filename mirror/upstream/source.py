@@ -3,13 +3,13 @@
 The agent holds none itself. A challenge (401 with WWW-Authenticate) goes back to the client unchanged, so that it
 authenticates to the registry's own token server and comes back with the header that is passed on here. Redirects are
 followed byte for byte, since links to storage are signed; the header goes only to the server that asked for it
-(`mirror.upstream.redirects`). Neither a name nor a redirect leads to what only this node should reach
-(`mirror.upstream.address_guard`). Other mirrors that are set for a registry are asked before it, without the header:
-but where the runtime's own files led it to one that wants a login, it logs in there (`mirror.upstream.logins`).
+(`mirror.upstream.redirects`). Neither a name nor a redirect can lead to an address that is private to this node
+(`mirror.upstream.address_guard`). A registry's other mirrors are asked first, without the header. If the runtime's own
+files name a mirror that requires a login, the runtime logs in there (`mirror.upstream.logins`).
 
-What an answer means: 2xx is content, if it is what was asked for; 4xx belongs to this client and is relayed to it
-alone; 429, 5xx, silence and nonsense mean that the registry is unavailable, so that the cluster's own knowledge, or the
-runtime itself, goes on. What a mirror gives wrong the next one is asked for, and at last the registry.
+A 2xx is content, if it matches the request. A 4xx belongs to this client and is relayed only to it. A 429, a 5xx, a
+timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. If a
+mirror fails, the next one is asked, and finally the registry.
 """
 
 from __future__ import annotations
@@ -59,20 +59,20 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 5.5
-"""A little more than a pull by tag waits when the cluster knows something (`mirror.access.tags.BUDGET_S`): that has to
-find out that the registry is silent."""
+"""A little more than a pull waits for a tag that the cluster knows (`mirror.access.tags.BUDGET_S`), so that the pull
+detects a silent registry itself."""
 READ_TIMEOUT_S: Final = 24.0
 """The longest silence before the first bytes of an answer's body: a little less than a client waits for its answer
 (`mirror.registry.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
 BODY_S_MAX: Final = 10.0
-"""How long the body of an answer may take that is no object."""
+"""The time limit for a small body that is read whole, such as a token or a list."""
 TOKEN_BYTES_MAX: Final = 64 * 1024
 
 MIRROR_S_MAX: Final = 4.0
-"""How long a mirror before the registry may take to answer; what one takes is missing for the registry behind it."""
+"""How long a mirror may take to answer. A higher value leaves less time for the registry behind it."""
 
 GREETING_S_MAX: Final = 4.0
-"""How long a registry may take to say whether it wants to know who asks."""
+"""How long a registry may take to report whether it requires authentication."""
 
 HASHED_BYTES_MAX: Final = 64 * 1024
 """An answer up to this size that does not name its digest authorizes a client only if it hashes to that digest: it
@@ -90,14 +90,14 @@ class Attesting(Protocol):
         ...
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
-        """A token as nobody in particular. Raises `UnavailableError`."""
+        """An anonymous token. Raises `UnavailableError`."""
         ...
 
 
 class Upstream:
     """Every registry as a `Source`; used inside `async with`.
 
-    `fetched` is told of one of them, and how many bytes came from it. Every "no" is noted in the request's trace.
+    `fetched` receives a registry's name and the bytes that came from it. Failures are noted in the request's trace.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class Upstream:
         with request.trace.failures_of("upstream"):
             content = await self._first(request, self._open)
         registry = request.repository.registry
-        if isinstance(content.body, MemoryBody):  # all came, and those behind treat it as what is in memory
+        if isinstance(content.body, MemoryBody):  # it is complete, and callers check for this type
             self._fetched(registry, len(content.body.data))
             if request.kind is Kind.MANIFEST:
                 _check_manifest(request, content.body.data)
@@ -154,13 +154,13 @@ class Upstream:
         return content
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
-        """A token as nobody in particular, from where the registry's challenge says. Raises `UnavailableError`."""
+        """An anonymous token from the server that the registry's challenge names. Raises `UnavailableError`."""
         return await self.token(registry, challenge, None)
 
     async def token(self, registry: str, challenge: Challenge, authorization: str | None) -> str:
-        """A token for who shows this header, or for nobody in particular. Raises `UnavailableError`.
+        """A token for the client with this header, or an anonymous one. Raises `UnavailableError`.
 
-        A registry that is reached by TLS must not lead elsewhere: the token would let others in its place.
+        If the registry uses TLS, so must its token server. Otherwise others could read the token and use it.
         """
         if self._itself(registry).url.startswith("https:") and not challenge.realm.startswith("https:"):
             raise UnavailableError(f"{registry} names a token server without TLS")
@@ -178,9 +178,9 @@ class Upstream:
         return token
 
     async def greet(self, registry: str, authorization: str | None) -> None:
-        """Ask the registry whether it wants to know who asks; raises `RefusedError` with its challenge if it does.
+        """Raise `RefusedError` with the registry's challenge if it requires authentication.
 
-        One that does not answer wants nothing: what the cluster knows of it can be had.
+        An unavailable registry requires none, so that clients can still pull from the cluster.
         """
         headers = {} if authorization is None else {"Authorization": authorization}
         with suppress(UnavailableError, TimeoutError):
@@ -210,9 +210,9 @@ class Upstream:
         return self._registries.endpoints(registry)[-1]
 
     async def _first(self, request: Request, ask: Callable[[Endpoint, Request], Awaitable[T]]) -> T:
-        """What the first of the registry's mirrors gives that has something of use, else what the registry says.
+        """The first usable response of the registry's mirrors, or else that of the registry.
 
-        What a mirror gives is verified here as far as can be: whoever hashes it later could ask no other one.
+        A mirror's content is verified here if possible: a caller that hashes it later could not try the next mirror.
         """
         *mirrors, itself = self._registries.endpoints(request.repository.registry)
         for mirror in [] if request.past_mirrors else mirrors:
@@ -229,7 +229,7 @@ class Upstream:
         try:
             return await ask(itself, replace(request, authorization=None))
         except RefusedError as refusal:
-            raise refusal.without_challenge() from refusal  # a runtime keeps to the first one that it was given
+            raise refusal.without_challenge() from refusal  # a runtime keeps its first challenge
 
     async def _ask_mirror(
         self, mirror: Endpoint, request: Request, ask: Callable[[Endpoint, Request], Awaitable[T]]
@@ -261,7 +261,7 @@ class Upstream:
             try:
                 response = await self._ask("HEAD", endpoint, request)
             except RefusedError as refusal:
-                # Whoever shows nothing is to show something first, which a GET would not change.
+                # An anonymous client must authenticate first, which a GET would not change.
                 if refusal.status == 401 and (
                     has_password or (request.authorization is None and refusal.has_challenge)
                 ):
@@ -295,7 +295,7 @@ class Upstream:
         return descriptor
 
     async def _describe_manifest(self, endpoint: Endpoint, request: Request) -> Descriptor:
-        """Read the manifest itself. A page for people is none, whatever its status: it must not become a tag."""
+        """Read the manifest itself. A web page must not become a tag, whatever its status."""
         registry = request.repository.registry
         response = await self._ask("GET", endpoint, request.in_part(None))
         data = await _read(response, MANIFEST_BYTES_MAX, registry)
