@@ -15,6 +15,7 @@ mirror fails, the next one is asked, and finally the registry.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import time
 from contextlib import suppress
@@ -79,6 +80,7 @@ HASHED_BYTES_MAX: Final = 64 * 1024
 could be a login prompt. Raising it costs the registry more bytes for each node."""
 
 FIRST_BYTE: Final = ByteRange(0, 0)
+_SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 _USUAL: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encoding", "identity"))
 
 
@@ -346,11 +348,16 @@ class Upstream:
             )
         except (OSError, ValueError) as error:
             self.condition.silent(registry, reason(error))
-            is_outage = isinstance(error, OSError) and not isinstance(error, RedirectError)
-            failure = OutageError if is_outage else UnavailableError
+            failure = OutageError if _is_outage(error) else UnavailableError
             raise failure(f"{registry} does not answer: {reason(error)}") from error
         self.condition.answered(registry)
         return response
+
+
+def _is_outage(error: Exception) -> bool:
+    """Whether a request got no answer. A client on this node could cause a local shortage, so that does not count."""
+    cause = getattr(error, "os_error", error)
+    return isinstance(cause, OSError) and not isinstance(error, RedirectError) and cause.errno not in _SHORTAGES
 
 
 def _check_manifest(request: Request, data: bytes) -> None:

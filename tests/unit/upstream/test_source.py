@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gzip
 import hashlib
 import ssl
@@ -10,6 +11,7 @@ from base64 import b64encode
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trustme
@@ -667,3 +669,10 @@ async def test_a_manifest_of_too_many_entries_is_refused_with_the_limit() -> Non
     async with scripted(answering("200 OK", [TYPE], data)) as server, upstream_at(server.url) as upstream:
         with pytest.raises(UnusableError, match="250,000 JSON values"):
             await upstream.open(wanted(Digest.of(data), kind=Kind.MANIFEST))
+
+
+@pytest.mark.parametrize("shortage", [errno.EMFILE, errno.ENOBUFS])
+async def test_a_shortage_on_this_node_is_no_outage(shortage: int) -> None:
+    async with scripted(slam) as server, upstream_at(server.url) as upstream:
+        with patch("socket.socket", side_effect=OSError(shortage, "shortage")), pytest.raises(InconclusiveError):
+            await upstream.authorize(wanted())
