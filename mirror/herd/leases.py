@@ -84,7 +84,7 @@ PATIENCE_S: Final = 12.0
 """After a client has waited so long, its node may escape to the registry. So a few do before all of them do, at
 `mirror.herd.plan.Timing.hold_s`."""
 STRANDED_S: Final = 8.0
-"""The same for a node that alone cannot follow the leader: two requests got no answer, for `SILENCE_S` each."""
+"""The same for a node that alone cannot follow the leader: two requests got no answer, in 3 s each."""
 DETOUR_S: Final = 1.5
 """A node that has waited so long, and cannot reach a leader that makes progress, follows another follower. By then it
 is known whether others lost the leader too."""

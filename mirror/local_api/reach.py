@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 MEMBERS_TRIED_MAX: Final = 16
 """Of more, this many are taken at random."""
 TRY_S: Final = 2.0
-"""For each port. Whoever asks a member what it sees waits for `mirror.peers.connection.SILENCE_S`, which is longer."""
+"""For each port. A node that asks for the result waits longer (`mirror.peers.health.Timing.first_bytes_s`)."""
 STEP_S: Final = 0.5
 """For each answer by which the size of the largest packet is found."""
 PACKET_S: Final = 1.0

@@ -16,8 +16,8 @@ from mirror.http1.connection import READ_BYTES, Connection
 from mirror.http1.messages import InvalidResponseError, write_request
 from mirror.http1.pool import Pool
 from mirror.http1.response import Response, exchange
-from mirror.peers import connection as limits
 from mirror.peers.connection import UnreachableError, open_socket, read_place
+from mirror.peers.health import TIMING, Timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,7 +41,8 @@ class PeerClient:
     `tls` is for peers that speak TLS. `timeout` limits the waits for a handshake and for a response.
     """
 
-    def __init__(self, tls: PeerTls | None = None, timeout: Timeout = asyncio.timeout) -> None:
+    def __init__(self, tls: PeerTls | None = None, timeout: Timeout = asyncio.timeout, timing: Timing = TIMING) -> None:
+        self._timing = timing
         self._tls = tls
         self._timeout = timeout
         self._pool = Pool(IDLE_S, IDLE_MAX)
@@ -73,7 +74,7 @@ class PeerClient:
         try:
             return await self._pool.request(
                 place,
-                lambda: self._connect(place, limits.CONNECT_S if connect_s is None else connect_s, connected),
+                lambda: self._connect(place, connect_s or self._timing.connect_s, connected),
                 lambda connection: self._exchange(connection, request),
                 reuse=connect_s is None,
             )
@@ -100,7 +101,7 @@ class PeerClient:
         began = clock()
         connection = Connection(await open_socket(place, within_s))
         if context is not None:
-            async with self._timeout(limits.HANDSHAKE_S):
+            async with self._timeout(self._timing.handshake_s):
                 # The name is not checked: any certificate of the cluster's CA is a member's.
                 await connection.start_tls(context, "peer")
         connected(clock() - began)
@@ -109,14 +110,14 @@ class PeerClient:
     async def _exchange(self, connection: Connection, request: bytes) -> Response:
         missing = "it did not answer"
         try:
-            async with self._timeout(limits.SILENCE_S):
+            async with self._timeout(self._timing.first_bytes_s):
                 response = await exchange(self._pool, connection, request, HEAD_BYTES_MAX)
                 if response.length is None:
                     raise UnavailableError("it answered without a Content-Length")
                 missing = "its answer began, and the body did not come (large packets may be lost on the way)"
                 await response.wait_for_body(READ_BYTES)
         except TimeoutError as error:
-            raise UnreachableError(f"{missing} within {limits.SILENCE_S:g} s") from error
+            raise UnreachableError(f"{missing} within {self._timing.first_bytes_s:g} s") from error
         response.parser.check()
-        response.splices, response.silence_s = True, limits.BODY_SILENCE_S
+        response.splices, response.silence_s = True, self._timing.body_silence_s
         return response

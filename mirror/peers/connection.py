@@ -1,4 +1,4 @@
-"""Connects to a peer, with or without TLS, and sets the time limits for talking to one."""
+"""Opens a TCP connection to a peer."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from mirror import released
 from mirror.content.http_response import reason
 from mirror.errors import UnavailableError
+from mirror.peers.health import TIMING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,15 +22,11 @@ if TYPE_CHECKING:
 else:
     __getattr__ = released.names_of(__name__)
 
-CONNECT_S: Final = 1.0
-HANDSHAKE_S: Final = 2.0
-"""The limit for a TLS handshake: a round trip, and the other side's signature."""
-SILENCE_S: Final = 3.0
-"""How long a peer may take to answer with its first bytes. A stopped process still accepts connections (its kernel
-does), so only this limit detects it."""
-BODY_SILENCE_S: Final = 15.0
-"""How long a body may be silent. The peer may be waiting for bytes itself, and dropping it would affect all nodes that
-follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
+CONNECT_S: Final = TIMING.connect_s
+HANDSHAKE_S: Final = TIMING.handshake_s
+SILENCE_S: Final = TIMING.first_bytes_s
+BODY_SILENCE_S: Final = TIMING.body_silence_s
+"""The defaults, under their released names."""
 
 
 class UnreachableError(UnavailableError):

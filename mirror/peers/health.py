@@ -31,11 +31,7 @@ FAILURES_IN_A_ROW: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers.
-
-    The limits of a single connection are in `mirror.peers.connection`, and those of a piece in
-    `mirror.peers.piece_downloader`.
-    """
+    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers."""
 
     lag_poll_s: float = 0.05
     """How often the event loop's lag is measured while something waits for a peer."""
@@ -48,6 +44,16 @@ class Timing:
     allowance_s_max: float = 10.0
     """Deadlines grow by `lag_factor` times the lag of the last `lag_memory_s`, up to this limit. It has to stay below
     the time after which a request goes to the registry anyway (15 s)."""
+
+    connect_s: float = 1.0
+    handshake_s: float = 2.0
+    """The limits for a TCP connection, and for the TLS handshake: a round trip, and the other side's signature."""
+    first_bytes_s: float = 3.0
+    """How long a peer may take to answer with its first bytes. A stopped process still accepts connections (its kernel
+    does), so only this limit detects it."""
+    body_silence_s: float = 15.0
+    """How long a body may be silent, or a blob may get no piece. The peer may be waiting for bytes itself, and dropping
+    it would affect all nodes that follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
 
     hedge_s_min: float = 0.05
     hedge_s_max: float = 1.0

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from mirror import released
 from mirror.errors import UnavailableError
-from mirror.peers.connection import CONNECT_S, UnreachableError
+from mirror.peers.connection import UnreachableError
 from mirror.peers.deadlines import Deadlines, Waits
 from mirror.peers.download import DownloadWatch
 from mirror.peers.health import NEVER, Health, Probe
@@ -207,10 +207,11 @@ class Paths:
             del self._paths[name]
 
     def _probe(
-        self, path: _Path, size: int, within_s: float | None, connect_s: float = CONNECT_S, *, counts: bool = True
+        self, path: _Path, size: int, within_s: float | None, connect_s: float | None = None, *, counts: bool = True
     ) -> Awaitable[object]:
         """Wait for the running probe of a peer, or for a new one. That starts at once, while the path has a watch."""
         if path.probe is None:
+            connect_s = connect_s or self._timing.connect_s
             path.probe = asyncio.create_task(self._run_probe(path, size, within_s, connect_s, counts=counts))
         return asyncio.wait([path.probe])
 

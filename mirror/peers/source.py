@@ -30,7 +30,7 @@ from mirror.errors import (
 )
 from mirror.oci import Descriptor, Digest, Kind
 from mirror.peers.client import PeerClient, PeerResponse
-from mirror.peers.connection import CONNECT_S, UnreachableError
+from mirror.peers.connection import UnreachableError
 from mirror.peers.headers import (
     ALTERNATIVES_HEADER,
     ALTERNATIVES_MAX,
@@ -124,7 +124,7 @@ class Peers:
         self._timing = ranking.health.timing
         self._patience = Patience(self._timing)
         self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
-        self._client = PeerClient(tls, self.paths.deadlines.timeout)
+        self._client = PeerClient(tls, self.paths.deadlines.timeout, self._timing)
         self.refused = 0
         """How many requests peers refused because they do not accept this node as a member."""
 
@@ -294,13 +294,15 @@ class Peers:
         request.trace.note(What.UNAVAILABLE, "peer")
         return UnavailableError(f"no peer that has {request.digest} can be reached")
 
-    async def fetch_sample(self, holder: Holder, size: int, connect_s: float = CONNECT_S) -> Mapping[str, str]:
+    async def fetch_sample(self, holder: Holder, size: int, connect_s: float | None = None) -> Mapping[str, str]:
         """Download a sample from a member, even if it is down, and return the headers. Raises `UnavailableError`.
 
         It uses a new connection, because on an idle one a busy peer and a dead one look the same.
         """
         path = f"{SAMPLE_PATH}?bytes={size:d}"
-        answer = await self._ask_directly("GET", holder, path, {"Connection": "close"}, connect_s)
+        answer = await self._ask_directly(
+            "GET", holder, path, {"Connection": "close"}, connect_s or self._timing.connect_s
+        )
         await read_all(answer, SAMPLE_BYTES_MAX)
         return answer.headers
 

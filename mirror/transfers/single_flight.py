@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 PENDING_S: Final = 2.0
 """How long a peer waits for the first bytes of a transfer before it is asked to come back. It must be less than
-`mirror.peers.connection.SILENCE_S`."""
+`mirror.peers.health.Timing.first_bytes_s`."""
 
 PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
 """Smaller blobs come as a stream: they have too few pieces to gain from them."""

@@ -21,7 +21,7 @@ from mirror.cluster.members import Holder, Target
 from mirror.content.source import Content, FirstOf, Request
 from mirror.observability.metrics import Metrics
 from mirror.oci import OCI_MANIFEST, Descriptor, Digest, Tag
-from mirror.peers import connection
+from mirror.peers.health import Health, Timing
 from mirror.peers.mac import PeerMac
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
@@ -141,7 +141,9 @@ async def pulled(answers: list[Answer]) -> list[tuple[str, str, int, bytes]]:
 
     got = []
     async with scripted(answer) as server, Upstream(behind_a_cache(server.url)) as upstream:
-        ranking = PeerRanking("zone", random.Random(1), asyncio.get_running_loop().time)
+        ranking = PeerRanking(
+            "zone", random.Random(1), asyncio.get_running_loop().time, Health(Timing(first_bytes_s=0.2))
+        )
         holders = Listed([Holder(Target("peer", "1.1"), server.url, "zone")])
         async with Peers(holders, PeerMac(b"k" * 32), ranking, "me") as peers:
             app = create_registry(
@@ -182,7 +184,6 @@ def hasty() -> Iterator[None]:
     """Silence is waited for briefly: it is one of the answers."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(upstream_module, "READ_TIMEOUT_S", 0.2)
-        patch.setattr(connection, "SILENCE_S", 0.2)
         yield
 
 

@@ -13,8 +13,8 @@ from mirror.content.source import read_all
 from mirror.errors import UnavailableError
 from mirror.http1.connection import Connection
 from mirror.peers import client as peer_client
-from mirror.peers import connection
 from mirror.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
+from mirror.peers.health import Timing
 from tests.serving import HOST, free_port
 
 BODY = b"0123456789" * 10
@@ -61,8 +61,8 @@ async def peer(*parts: bytes, pause_s: float = 0.0) -> AsyncGenerator[Peer]:
 
 
 @asynccontextmanager
-async def client() -> AsyncGenerator[PeerClient]:
-    made = PeerClient()
+async def client(**timing: float) -> AsyncGenerator[PeerClient]:
+    made = PeerClient(timing=Timing(**timing))
     try:
         yield made
     finally:
@@ -200,23 +200,21 @@ BAD = {
 
 
 @pytest.mark.parametrize("answer", BAD.values(), ids=BAD.keys())
-async def test_a_bad_answer_is_of_no_use(answer: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "SILENCE_S", 0.3)
-    async with peer(answer) as server, client() as http:
+async def test_a_bad_answer_is_of_no_use(answer: bytes) -> None:
+    async with peer(answer) as server, client(first_bytes_s=0.3) as http:
         with pytest.raises(UnavailableError):
             await get(http, server)
         assert not http._pool
 
 
-async def test_a_peer_that_is_silent_in_the_middle_of_a_body_has_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "BODY_SILENCE_S", 0.2)
-    async with peer(GOOD[:-1]) as server, client() as http:
+async def test_a_peer_that_is_silent_in_the_middle_of_a_body_has_broken_off() -> None:
+    async with peer(GOOD[:-1]) as server, client(body_silence_s=0.2) as http:
         with pytest.raises(UnavailableError, match="silent"):
             await read(await get(http, server))
 
 
 async def test_a_peer_that_cannot_be_reached_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with client() as http:
+    async with client(connect_s=0.1) as http:
         with pytest.raises(UnavailableError, match="refused"):
             await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {})
 
@@ -224,7 +222,6 @@ async def test_a_peer_that_cannot_be_reached_is_given_up_in_time(monkeypatch: py
             await asyncio.sleep(30)
 
         monkeypatch.setattr(asyncio.get_running_loop(), "sock_connect", never)
-        monkeypatch.setattr(connection, "CONNECT_S", 0.1)
         with pytest.raises(UnavailableError, match="within"):
             await http.ask(f"http://{HOST}:1", "GET", "/", {})
 

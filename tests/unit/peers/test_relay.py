@@ -19,7 +19,8 @@ from mirror.errors import UnavailableError
 from mirror.http1.connection import READ_BYTES
 from mirror.observability.metrics import Metrics
 from mirror.oci import Digest
-from mirror.peers import client, connection
+from mirror.peers import client
+from mirror.peers.health import Health, Timing
 from mirror.peers.quarantine import Quarantine
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
@@ -48,10 +49,10 @@ class Mirror:
 
 
 @asynccontextmanager
-async def mirror_of(*urls: str) -> AsyncGenerator[Mirror]:
+async def mirror_of(*urls: str, **timing: float) -> AsyncGenerator[Mirror]:
     """A node's client face, with peers that are asked in the order given."""
     metrics = Metrics()
-    ranking = PeerRanking("0", random.Random(1), asyncio.get_running_loop().time)
+    ranking = PeerRanking("0", random.Random(1), asyncio.get_running_loop().time, Health(Timing(**timing)))
     index = Listed([Holder(Target(f"peer-{number}", "1"), url, str(number)) for number, url in enumerate(urls)])
     async with Peers(index, None, ranking) as peers:
         quarantine = Quarantine(time.monotonic, lambda: None, metrics.quarantine())
@@ -123,11 +124,10 @@ async def test_a_relayed_blob_is_not_read_by_the_relay(tmp_path: Path, monkeypat
 @pytest.mark.parametrize("cut", [SIZE // 10, SIZE // 2, SIZE - 1])
 @pytest.mark.parametrize("end", [{}, {"reset": True}, {"silent": True}], ids=["closes", "resets", "stalls"])
 async def test_a_peer_that_breaks_off_is_replaced_in_the_same_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cut: int, end: dict[str, bool]
+    tmp_path: Path, cut: int, end: dict[str, bool]
 ) -> None:
-    monkeypatch.setattr(connection, "BODY_SILENCE_S", 2.0)
     async with scripted(answering_then(cut, **end)) as bad, real_peer(tmp_path) as good:
-        async with mirror_of(bad.url, good) as mirror:
+        async with mirror_of(bad.url, good, body_silence_s=2.0) as mirror:
             data, holder = await pull(mirror)
     assert hashlib.sha256(data).hexdigest() == DIGEST.hex
     assert holder == "peer-0"

@@ -12,8 +12,8 @@ from starlette.applications import Starlette
 
 from mirror.cluster.members import Holder, Target
 from mirror.errors import UnavailableError
-from mirror.peers import connection
 from mirror.peers.client import PeerClient
+from mirror.peers.health import Health, Timing
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.sample import PATH, SAMPLE_BYTES, SAMPLE_BYTES_MAX, sample_route
 from mirror.peers.source import Peers
@@ -22,8 +22,8 @@ from tests.serving import Heard, answering, scripted, serving
 
 
 @asynccontextmanager
-async def peer_at(url: str) -> AsyncGenerator[Peers]:
-    ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time)
+async def peer_at(url: str, **timing: float) -> AsyncGenerator[Peers]:
+    ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(Timing(**timing)))
     async with Peers(Listed([Holder(Target("peer", "1.1"), url, "")]), None, ranking) as peers:
         yield peers
 
@@ -46,13 +46,11 @@ async def test_a_node_that_knows_no_samples_can_be_reached_all_the_same() -> Non
         await peers._fetch_sample("peer", SAMPLE_BYTES, 1.0)
 
 
-async def test_an_answer_whose_body_does_not_come_tells_of_lost_packets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "SILENCE_S", 0.3)
-
+async def test_an_answer_whose_body_does_not_come_tells_of_lost_packets() -> None:
     async def head_only(_: Heard, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 16384\r\n\r\n")
         await asyncio.sleep(30)
 
-    async with scripted(head_only) as server, peer_at(server.url) as peers:
+    async with scripted(head_only) as server, peer_at(server.url, first_bytes_s=0.3) as peers:
         with pytest.raises(UnavailableError, match="large packets"):
             await peers._fetch_sample("peer", SAMPLE_BYTES, 1.0)

@@ -17,7 +17,6 @@ from mirror.content.trace import RequestTrace, What
 from mirror.errors import FullError, NotFoundError, NotYetError, UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.peers import connection
 from mirror.peers.headers import MAC_HEADER, WAITED_HEADER, read_names, write_names
 from mirror.peers.health import TIMING, Health, Timing
 from mirror.peers.mac import PeerMac
@@ -91,13 +90,10 @@ BAD: dict[str, tuple[Script, str]] = {
 
 
 @pytest.mark.parametrize(("script", "reason"), BAD.values(), ids=BAD.keys())
-async def test_a_bad_peer_is_replaced_by_another_one(
-    script: Script, reason: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection, "SILENCE_S", 0.5)
+async def test_a_bad_peer_is_replaced_by_another_one(script: Script, reason: str) -> None:
     request = replace(BLOB, trace=RequestTrace())
     async with scripted(script) as bad, scripted(GOOD) as good:
-        async with peers_at(bad.url, good.url) as peers:
+        async with peers_at(bad.url, good.url, timing=Timing(first_bytes_s=0.5)) as peers:
             content = await peers.open(request)
             assert await read_all(content.body, 1000) == DATA
             assert content.holder == "peer-1"

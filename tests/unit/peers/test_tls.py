@@ -24,7 +24,6 @@ from mirror.content.trace import RequestTrace, What
 from mirror.errors import UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
-from mirror.peers import connection
 from mirror.peers.client import PeerClient
 from mirror.peers.health import Health, Timing
 from mirror.peers.ranking import PeerRanking
@@ -179,15 +178,12 @@ async def test_a_peer_that_waits_for_bytes_itself_is_not_left(
     async with serving(serve, tls=PeerTls(files).server_context()) as url:
         client = PeerClient(PeerTls(files))
         await fetch(client, url.replace("http", "https"))  # makes the connection
-        monkeypatch.setattr(connection, "SILENCE_S", 0.2)
+        client._timing = Timing(first_bytes_s=0.2)
         assert await fetch(client, url.replace("http", "https")) == b"1234567890"
         await client.aclose()
 
 
-async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(
-    tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection, "BODY_SILENCE_S", 0.3)
+async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(tmp_path: Path, authority: trustme.CA) -> None:
     files = write(tmp_path / "a", authority)
 
     async def serve(_: Scope, __: Receive, send: Send) -> None:
@@ -196,7 +192,7 @@ async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(
         await asyncio.sleep(1)
 
     async with serving(serve, tls=PeerTls(files).server_context()) as url:
-        client = PeerClient(PeerTls(files))
+        client = PeerClient(PeerTls(files), timing=Timing(body_silence_s=0.3))
         with pytest.raises(UnavailableError, match="silent"):
             await fetch(client, url.replace("http", "https"))
         assert not client._pool
