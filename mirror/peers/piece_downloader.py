@@ -23,7 +23,7 @@ from mirror.errors import FullError, LeftBehindError, NotFoundError, NotYetError
 from mirror.oci import OCTET_STREAM, Descriptor
 from mirror.peers.connection import BODY_SILENCE_S
 from mirror.peers.headers import ALTERNATIVES_HEADER, ALTERNATIVES_MAX, GIVERS_HEADER, LINEAGE_MAX, read_names
-from mirror.peers.piece_question import OBJECTS_MAX, PIECE_HEADER, WantedObject, write_question
+from mirror.peers.piece_question import OBJECTS_MAX, PIECE_HEADER, WantedObject, sent_offsets, write_question
 from mirror.peers.source import PeerBody
 from mirror.swarm.downloading import DOWNLOADS_MAX, Contacts, Downloader
 from mirror.swarm.pieces import Arrival
@@ -241,11 +241,16 @@ class PieceDownloader:
             log.info("no pieces from %s: %s", name, error)
             downloader.lost(name)
             self._lose(name, error)
+        except OSError as error:  # this node has no free descriptor
+            log.debug("cannot ask %s for a piece: %s", name, error)
+            downloader.refused(clock())
 
     async def _send(self, name: str, asked: _Asked) -> PeerResponse:
         holder = self._index.member(name)
-        if holder is None or not asked:
-            raise NotFoundError(f"{name} is gone, or sent wrong bytes")
+        if holder is None:
+            raise UnavailableError(f"{name} has left the cluster")
+        if not asked:
+            raise NotFoundError(f"{name} sent wrong bytes")
         if not holder.pieces:
             raise UnavailableError(f"{name} no longer serves pieces")
         blobs = [
@@ -279,7 +284,7 @@ class PieceDownloader:
             # An overdue piece takes at least this long. A broken one is left out: all would seem late after it.
             self._pace.note(arrival.size - offset, clock() - arrival.began_at)
         except (NoRoomError, NoThreadError) as error:
-            self._downloads.get(gaps, download).fail(f"nothing more can be written: {error}")
+            self._downloads.pop(gaps, download).fail(f"nothing more can be written: {error}")
         except (OSError, UnavailableError) as error:
             log.debug("a piece from %s broke off: %s", name, error)
             downloader.ask_first([name])  # shows whether it is gone, or only forwarded a piece that broke off
@@ -318,7 +323,8 @@ class PieceDownloader:
         It leads if it is the entry, or an origin of a blob that has no holder. A leader that may only be busy is kept
         while pieces arrive, because its link is the fullest of all.
         """
-        may_be_busy = isinstance(error.__cause__, TimeoutError) or not self._peers.paths.is_open(name)
+        timed_out, is_member = isinstance(error.__cause__, TimeoutError), self._index.member(name) is not None
+        may_be_busy = is_member and (timed_out or not self._peers.paths.is_open(name))
         for gaps, each in self._downloads.items():
             is_origin = name not in each.request.missed and any(name in names for names in gaps.givers.values())
             each.request.missed.add(name)
@@ -380,7 +386,7 @@ def _read_piece_head(response: PeerResponse, asked: _Asked) -> tuple[_Download, 
         download, wanted = asked[int(response.headers.get(PIECE_HEADER, ""))]
         pieces = download.gaps.pieces
         piece = int(content_range.removeprefix("bytes ").partition("-")[0]) // pieces.piece_bytes
-        offset = wanted.begun.get(piece, 0)
+        offset = sent_offsets(wanted).get(piece, 0)
         rest = pieces.positions(piece, offset)
         if content_range == f"bytes {rest.start}-{rest.stop - 1}/{pieces.size}" and 0 < len(rest) == response.length:
             return download, piece, offset

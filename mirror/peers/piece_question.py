@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, quote
 
@@ -59,6 +60,11 @@ def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
     return f"{PATH}?{wanted}{OFFERS if offers else ''}"
 
 
+def sent_offsets(wanted: Wanted) -> dict[int, int]:
+    """The offsets that fit into a request. The uploader sends any other piece from its start."""
+    return dict(islice(wanted.begun.items(), BEGUN_MAX))
+
+
 def offers_pieces(query: bytes) -> bool:
     """Whether the downloader has a free upload slot."""
     return query.endswith(OFFERS.encode())
@@ -73,7 +79,7 @@ def read_question(query: bytes) -> list[WantedObject]:
 
 
 def _write(each: WantedObject) -> str:
-    begun = "".join(f",{piece}-{have}" for piece, have in list(each.wanted.begun.items())[:BEGUN_MAX])
+    begun = "".join(f",{piece}-{have}" for piece, have in sent_offsets(each.wanted).items())
     urgent = "!" if each.wanted.urgent else ""
     return f"{each.repository}@{each.digest},{each.size},{each.wanted.first},{each.wanted.bits:x}{begun}{urgent}"
 

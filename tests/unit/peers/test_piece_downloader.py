@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 import time
 from contextlib import aclosing, asynccontextmanager
@@ -14,17 +15,19 @@ import pytest
 from mirror.cluster.members import Holder, Target
 from mirror.content.gaps import Gaps
 from mirror.content.pieces import GapsPiece
+from mirror.content.socket_to_file import NoRoomError
 from mirror.content.source import Request, read_all
 from mirror.errors import UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import Digest, Kind, Repository
 from mirror.peers.piece_downloader import PieceDownloader
-from mirror.peers.piece_question import PATH, PIECE_HEADER
+from mirror.peers.piece_question import BEGUN_MAX, PATH, PIECE_HEADER, read_question
 from mirror.peers.quarantine import Quarantine, TrustedIndex
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import Peers
-from mirror.swarm.downloading import UNKNOWN_S, Contacts, Pace
-from mirror.transfers.spool import Spool
+from mirror.swarm.downloading import DOWNLOADS_MAX, PAUSE_S, UNKNOWN_S, Contacts, Pace
+from mirror.swarm.pieces import Arrival, Pieces, piece_bytes
+from mirror.transfers.spool import Spool, SpoolFile
 from tests.herds import Listed
 from tests.serving import answering, scripted
 
@@ -34,15 +37,16 @@ HEAD = [f"Content-Range: bytes 0-{SIZE - 1}/{SIZE}", f"Content-Length: {SIZE}", 
 
 
 @asynccontextmanager
-async def taking(directory, script, pace):
-    """A layer that comes in pieces from a scripted leader."""
-    rng = random.Random(1)
-    file = Spool(directory, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
-    gaps = Gaps(file, SIZE)
-    gaps.wanted = True
+async def taking(directory, script, pace, *, pieces=None, members=None):
+    """A layer that comes in pieces from a scripted leader, which is added to `members`."""
+    rng, pieces, members = random.Random(1), pieces or Pieces(SIZE), members or Listed()
+    file = Spool(directory, 2 * pieces.size).take(BLOB.digest, pieces.size, verify=False, whole=True)
+    gaps = Gaps(file, pieces.size)
+    gaps.pieces, gaps.wanted = pieces, True
     async with scripted(script) as server:
         leader = Holder(Target("leader", "1.1"), server.url, "zone", pieces=True)
-        index = TrustedIndex(Listed([leader]), Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
+        members.everything.append(leader)
+        index = TrustedIndex(members, Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
         async with (
             Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers,
             aclosing(PieceDownloader(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
@@ -91,3 +95,82 @@ async def test_a_leader_that_will_not_serve_pieces_is_asked_for_a_stream(tmp_pat
 
     async with taking(tmp_path, streams_only, Pace()) as (content, _):
         assert await read_all(content.body, SIZE) == bytes(SIZE)
+
+
+async def test_a_piece_whose_offset_did_not_fit_into_the_request_is_accepted_from_its_start(tmp_path):
+    pieces = Pieces((BEGUN_MAX + 1) * piece_bytes(SIZE))
+    for piece in range(pieces.count):
+        pieces.begin(piece, Arrival(pieces.piece_bytes, 0.0, 0, 1000))
+        pieces.end(piece)
+
+    async def sends_the_last_piece(heard, writer):
+        if PATH not in heard.path:
+            return await answering("404 Not Found", ["Content-Length: 0"])(heard, writer)
+        (blob,) = read_question(heard.path.partition("?")[2].encode())
+        part = pieces.positions(BEGUN_MAX, blob.wanted.begun.get(BEGUN_MAX, 0))
+        head = [f"Content-Range: bytes {part[0]}-{part[-1]}/{pieces.size}", f"Content-Length: {len(part)}", HEAD[-1]]
+        return await answering("206 Part", head, bytes(len(part)))(heard, writer)
+
+    async with taking(tmp_path, sends_the_last_piece, Pace(), pieces=pieces) as (_, gaps):
+        while pieces.coming:
+            await gaps.changed()
+        assert not pieces.lacks(BEGUN_MAX)
+
+
+async def test_a_node_without_free_descriptors_pauses_between_requests(tmp_path, monkeypatch):
+    asked_at = []
+    asked_often = asyncio.Event()
+
+    async def no_descriptor(*_):
+        asked_at.append(asyncio.get_running_loop().time())
+        if len(asked_at) == 2 * DOWNLOADS_MAX:
+            asked_often.set()
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def breaks_off(heard, writer):
+        monkeypatch.setattr("mirror.peers.client.open_socket", no_descriptor)
+        await answering("206 Part", HEAD, bytes(1000))(heard, writer)
+
+    async with taking(tmp_path, breaks_off, Pace()) as (content, _):
+        await asked_often.wait()
+        assert asked_at[-1] - asked_at[0] >= 4 * PAUSE_S
+        assert not (await anext(content.body.pieces())).failure, "the leader is not at fault"
+
+
+async def test_a_full_disk_ends_the_requests_for_pieces(tmp_path, monkeypatch):
+    asked, disk_is_full = [], asyncio.Event()
+
+    async def no_space(*_):
+        await disk_is_full.wait()
+        raise NoRoomError(errno.ENOSPC, "No space left on device")
+
+    async def sends_it(heard, writer):
+        asked.append(heard)
+        await answering("206 Part", HEAD, bytes(SIZE))(heard, writer)
+
+    for method in ("put", "put_from"):
+        monkeypatch.setattr(SpoolFile, method, no_space)
+    async with taking(tmp_path, sends_it, Pace()) as (content, gaps):
+        piece = await anext(content.body.pieces())
+        disk_is_full.set()
+        while not piece.failure:
+            await gaps.changed()
+        before = len(asked)
+        await asyncio.sleep(10 * PAUSE_S)
+        assert len(asked) <= before + DOWNLOADS_MAX, "only requests that were under way"
+
+
+async def test_a_leader_that_has_left_the_cluster_is_not_waited_for(tmp_path):
+    members, leaves = Listed(), asyncio.Event()
+
+    async def breaks_off_and_leaves(heard, writer):
+        await answering("206 Part", HEAD, bytes(1000))(heard, writer)
+        await leaves.wait()
+        members.everything.clear()
+
+    async with taking(tmp_path, breaks_off_and_leaves, Pace(), members=members) as (content, gaps):
+        piece = await anext(content.body.pieces())
+        leaves.set()
+        while not piece.failure:
+            await gaps.changed()
+        assert piece.failure.startswith("leader is gone")
