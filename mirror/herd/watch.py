@@ -112,7 +112,7 @@ class HerdWatch:
         self._cluster = cluster
         self._me = cluster.roster().me
         self._turn = asyncio.Lock()
-        self._looked_at = float("-inf")
+        self._surveyed_at = float("-inf")
         self._last: tuple[str, Digest] | None = None
         self._seen: dict[str, Any] = {}
 
@@ -124,11 +124,12 @@ class HerdWatch:
         """
         async with self._turn:
             loop = asyncio.get_running_loop()
-            wait_s = self._looked_at + TURN_S - loop.time()
+            wait_s = self._surveyed_at + TURN_S - loop.time()
             if wait_s <= 0 or (registry, digest) != self._last:
                 await asyncio.sleep(max(0.0, wait_s))
-                self._last, self._looked_at = (registry, digest), loop.time()
-                self._seen = await self._look(registry, digest)
+                self._last, self._surveyed_at = None, loop.time()  # a cancelled survey leaves no result
+                self._seen = await self._survey(registry, digest)
+                self._last = registry, digest
             return self._seen
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
@@ -150,7 +151,7 @@ class HerdWatch:
         """One member's part; None if it does not answer, which does not affect its health."""
         return await self._ask(name, _path(registry, digest), anyway=True)
 
-    async def _look(self, registry: str, digest: Digest) -> dict[str, Any]:
+    async def _survey(self, registry: str, digest: Digest) -> dict[str, Any]:
         roster, path = self._cluster.roster(), _path(registry, digest)
         key = object_name(registry, digest).encode()
         holders = (holder.target.name for holder in islice(self._cluster.holders(digest), HOLDERS_ASKED_MAX))
@@ -181,7 +182,7 @@ class HerdWatch:
         try:
             async with asyncio.timeout(ANSWER_S):
                 return read_part(await self._peers.ask_part(holder, path, **how))
-        except (UnavailableError, TimeoutError, ValueError):
+        except (UnavailableError, OSError, ValueError):  # a timeout is an OSError too
             return None
 
     def _nodes(self, parts: dict[str, Part | None]) -> dict[str, dict[str, Any]]:

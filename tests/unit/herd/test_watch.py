@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
@@ -198,6 +199,35 @@ def test_however_many_look_the_nodes_are_asked_once_in_a_turn() -> None:
         await asyncio.sleep(TURN_S)
         await watch.look(REGISTRY, DIGEST)
         assert herd.asked == ["ann", "ann"]
+
+    play(scene)
+
+
+def test_a_survey_that_is_cancelled_does_not_leave_the_result_for_another_blob() -> None:
+    async def scene() -> None:
+        herd = Herd({"me": Part()})
+        watch = HerdWatch(lambda *_: Part(taking=True, giver="ann"), herd, herd)
+        await watch.look(REGISTRY, Digest.of(b"another layer"))
+        herd.parts["ann"] = None
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(watch.look(REGISTRY, DIGEST), TURN_S + ANSWER_S / 2)
+        assert (await watch.look(REGISTRY, DIGEST))["digest"] == str(DIGEST)
+
+    play(scene)
+
+
+def test_a_member_that_cannot_be_asked_for_lack_of_descriptors_counts_as_silent() -> None:
+    class OutOfDescriptors(Herd):
+        async def ask_part(self, holder, path, **how):
+            if holder.target.name == "bob":
+                raise OSError(errno.EMFILE, "Too many open files")
+            return await super().ask_part(holder, path)
+
+    async def scene() -> None:
+        herd = OutOfDescriptors({"me": Part(), "ann": Part(givers=("cyd",)), "bob": Part()})
+        watch = HerdWatch(herd.own_part, herd, herd)
+        assert await watch.relayed(REGISTRY, DIGEST, {"ann", "bob"}) == ({"cyd"}, False)
+        assert await watch.part_of("bob", REGISTRY, DIGEST) is None
 
     play(scene)
 
