@@ -98,7 +98,7 @@ class _Case:
     runtime that downloads ranges in parallel may get the end first.
     """
 
-    begun_at: float
+    since: float
     lists: list[Lists] = field(default_factory=list)
     whole: bool = False
     delivered_at: float | None = None
@@ -145,6 +145,9 @@ class Quarantine:
     def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
         """A response to the runtime starts: the whole blob, or a `partial` range. The lists may grow afterwards."""
         case = self._case(digest, keep=True)
+        if not case.in_doubt:  # a large blob may take most of `SUSPECT_S`
+            case.since = self._clock()
+            self._cases.move_to_end(digest)
         case.whole |= not partial
         if not any(each[0] is lists[0] for each in case.lists):
             case.lists.append(lists)
@@ -269,7 +272,7 @@ class Quarantine:
     def _case(self, digest: Digest, *, keep: bool = False) -> _Case:
         """The digest's case. If there is none, an empty one, which is remembered only with `keep`."""
         now = self._clock()
-        while self._cases and next(iter(self._cases.values())).begun_at <= now - SUSPECT_S:
+        while self._cases and next(iter(self._cases.values())).since <= now - SUSPECT_S:
             self._cases.popitem(last=False)
         case = self._cases.get(digest) or _Case(now)
         if keep:

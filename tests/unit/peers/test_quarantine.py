@@ -271,6 +271,24 @@ def test_of_many_answers_for_one_object_all_who_gave_are_known_and_few_lists_kep
     assert sum(len(givers) for givers, _ in scene._cases[ONE].lists) <= 3 * LISTS_MAX
 
 
+def test_a_slow_delivery_is_remembered_from_its_end(scene: Scene) -> None:
+    lists = ["ann"], []
+    scene.gives(ONE, lists)
+    scene.now += SUSPECT_S - 1
+    scene.gave(ONE, lists, to_end=True, verified=False)
+    assert scene.retry(ONE)
+    assert scene.names(ONE) == ["bob"]
+
+
+def test_retries_do_not_prolong_a_suspicion(scene: Scene) -> None:
+    scene.deliver(ONE, "ann")
+    assert scene.retry(ONE)
+    scene.now += SUSPECT_S / 2
+    scene.deliver(ONE, "bob", verified=True)
+    scene.now += SUSPECT_S / 2
+    assert scene.names(ONE) == ["ann", "bob"]
+
+
 def test_suspicion_fades(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
