@@ -111,10 +111,10 @@ class HerdWatch:
         self._peers = peers
         self._cluster = cluster
         self._me = cluster.roster().me
-        self._turn = asyncio.Lock()
+        self._surveying = asyncio.Lock()
         self._surveyed_at = float("-inf")
         self._last: tuple[str, Digest] | None = None
-        self._seen: dict[str, Any] = {}
+        self._result: dict[str, Any] = {}
 
     async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
         """The nodes of a blob's rollout by name, each with its uploader (the key `giver`; "" is the registry).
@@ -122,30 +122,30 @@ class HerdWatch:
         `in_pieces` names the members that send it pieces now. If `answers` is false, only the node's uploader is known.
         `unasked` counts the nodes for which there was no time.
         """
-        async with self._turn:
+        async with self._surveying:
             loop = asyncio.get_running_loop()
             wait_s = self._surveyed_at + TURN_S - loop.time()
             if wait_s <= 0 or (registry, digest) != self._last:
                 await asyncio.sleep(max(0.0, wait_s))
                 self._last, self._surveyed_at = None, loop.time()  # a cancelled survey leaves no result
-                self._seen = await self._survey(registry, digest)
+                self._result = await self._survey(registry, digest)
                 self._last = registry, digest
-            return self._seen
+            return self._result
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
         """The origins of a blob according to its `relays` and the relays that they name, and whether all answered."""
         path = _path(registry, digest)
-        givers, asked, all_said = set[str](), {self._me.name}, True
+        origins, asked, all_answered = set[str](), {self._me.name}, True
         for _ in range(ROUNDS_MAX):
-            turn = list(islice(relays - asked, AT_ONCE))
-            asked.update(turn)
-            for part in await asyncio.gather(*(self._ask(name, path) for name in turn)):
+            batch = list(islice(relays - asked, AT_ONCE))
+            asked.update(batch)
+            for part in await asyncio.gather(*(self._ask(name, path) for name in batch)):
                 if part is None or not part.givers:
-                    all_said = False
+                    all_answered = False
                 else:
-                    givers.update(part.givers)
+                    origins.update(part.givers)
                     relays = relays.union(part.relays)
-        return givers, all_said and relays <= asked
+        return origins, all_answered and relays <= asked
 
     async def part_of(self, name: str, registry: str, digest: Digest) -> Part | None:
         """One member's part; None if it does not answer, which does not affect its health."""
@@ -160,10 +160,10 @@ class HerdWatch:
         queue = [name for name in dict.fromkeys(first) if name not in parts]
         until = asyncio.get_running_loop().time() + LOOK_S
         while queue and len(parts) < ASKED_MAX and asyncio.get_running_loop().time() < until:
-            turn, queue = queue[:AT_ONCE], queue[AT_ONCE:]
-            told = await asyncio.gather(*(self._ask(name, path) for name in turn))
-            parts.update(zip(turn, told, strict=True))
-            queue += [name for name in dict.fromkeys(_named(told)) if name not in parts and name not in queue]
+            batch, queue = queue[:AT_ONCE], queue[AT_ONCE:]
+            answers = await asyncio.gather(*(self._ask(name, path) for name in batch))
+            parts.update(zip(batch, answers, strict=True))
+            queue += [name for name in dict.fromkeys(_named(answers)) if name not in parts and name not in queue]
         nodes = self._nodes(parts)
         size = max((part.size for part in parts.values() if part), default=0)
         unasked = sum(name in nodes for name in queue)

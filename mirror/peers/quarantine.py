@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mirror.stores import StoreEvent
 
 COMMIT_S: Final = 0.5
-"""How long a runtime may take to commit before another request for the object is taken for a retry. Too short costs a
+"""How long a runtime may take to commit before another request for the object counts as a retry. Too short costs a
 needless hash; too long lets a quick retry get the same bytes again."""
 SUSPECT_S: Final = 600.0
 """How long a delivery that was not committed is remembered, and its origins are suspect."""
@@ -48,7 +48,7 @@ LISTS_MAX: Final = 64
 DIGESTS_MAX: Final = 3
 """How many wrong digests make a bad member: one may be a bad sector, three are a bad disk."""
 CASES_MAX: Final = 1024
-"""Deliveries remembered; the oldest goes first."""
+"""How many deliveries are remembered. The oldest is dropped first."""
 
 log = logging.getLogger("mirror.suspicion")
 
@@ -119,8 +119,8 @@ class _Case:
 
     def given(self) -> Given:
         """The origins and relays of the last delivery."""
-        givers = chain.from_iterable(givers for givers, _ in self.lists)
-        return Given(frozenset(givers), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
+        origins = chain.from_iterable(origins for origins, _ in self.lists)
+        return Given(frozenset(origins), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
 
     def suspect(self, given: Given) -> None:
         """Some of these may have served wrong bytes."""
@@ -211,7 +211,7 @@ class Quarantine:
         case.cleared.add(name)
 
     def heard(self, event: StoreEvent) -> None:
-        """Something happened in the runtime's store."""
+        """Handle an event of the runtime's store."""
         if not self._cases:
             return  # a listing may have 100,000 objects
         if isinstance(event, ContentAdded):
