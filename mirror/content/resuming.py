@@ -156,8 +156,8 @@ class ResumingBody:
     async def _recover(self, error: UnavailableError) -> Content:
         """Find the source that continues after the current one has ended early."""
         self._stop_checking()
+        await self._cancel_search()
         rest, self._replacement = self._replacement, None
-        await self._stop_replacing()
         if rest is not None and self._fits(rest) and self._resumes_left:
             self._resumes_left -= 1
             return rest
@@ -254,12 +254,15 @@ class ResumingBody:
             self._no_replacement = str(error)
         await self._current.body.aclose()
 
-    async def _stop_replacing(self) -> None:
-        """Stop looking for a replacement, and drop one that was found."""
+    async def _cancel_search(self) -> None:
         replacing, self._replacing = self._replacing, None
         if replacing is not None:
             replacing.cancel()
             await asyncio.wait([replacing])
+
+    async def _stop_replacing(self) -> None:
+        """Stop looking for a replacement, and drop one that was found."""
+        await self._cancel_search()
         unused, self._replacement = self._replacement, None
         if unused is not None:
             await unused.body.aclose()

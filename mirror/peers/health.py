@@ -52,8 +52,8 @@ class Timing:
     """How long a peer may take to answer with its first bytes. A stopped process still accepts connections (its kernel
     does), so only this limit detects it."""
     body_silence_s: float = 15.0
-    """How long a body may be silent, or a blob may get no piece. The peer may be waiting for bytes itself, and dropping
-    it would affect all nodes that follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
+    """How long a body may be silent. The peer may be waiting for bytes itself, and dropping it would affect all nodes
+    that follow this one. `mirror.peers.download` drops a stopped or slow peer much sooner."""
 
     hedge_s_min: float = 0.05
     hedge_s_max: float = 1.0

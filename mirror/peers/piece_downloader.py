@@ -401,7 +401,7 @@ async def put_into(gaps: Gaps, position: int, answer: Body) -> AsyncGenerator[in
                 async with aclosing(read_piece(part)) as chunks:
                     async for chunk in chunks:
                         async with gaps.writing:
-                            await gaps.file.put(chunk, position)
+                            await finished(gaps.file.put(chunk, position))
                         position += len(chunk)
                         yield len(chunk)
                 continue

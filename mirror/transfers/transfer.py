@@ -348,6 +348,8 @@ class Transfer:
                 self.failure = self.failure or UnavailableError("the transfer was cancelled")
             self._changed(self)  # before a reader sees the failure, and its client retries
             self._wake_readers()
+            if self.gaps is not None:
+                self.gaps.ring()
             if not self._readers:
                 self._linger()
 
@@ -448,7 +450,7 @@ class _PieceBody(_ReaderBody):
                 self.position += part.sent
                 if part.sent < length:
                     raise UnavailableError(f"the spool cannot be read: {part.failure}")
-            elif gaps.closed or piece not in gaps.pieces.coming:
-                raise PieceEndedError("the piece comes no further")
+            elif gaps.closed or self._transfer.failure or piece not in gaps.pieces.coming:
+                raise PieceEndedError("the piece has stopped arriving")
             else:
                 await gaps.changed()
