@@ -64,10 +64,10 @@ def descriptors(manifest: bytes) -> list[Described]:
         found += [(role, entry) for entry in entries] if isinstance(entries, list) else []
     described = []
     for role, descriptor in found:
-        if not isinstance(descriptor, dict):
+        if not isinstance(descriptor, dict) or not isinstance(text := descriptor.get("digest"), str):
             continue
         try:
-            digest = Digest.parse(str(descriptor.get("digest")))
+            digest = Digest.parse(text)
         except InvalidReferenceError:
             continue
         size = descriptor.get("size")

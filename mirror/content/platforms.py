@@ -67,7 +67,10 @@ def platform_of(fields: object) -> str:
     """The normalized name for an index entry's `platform`, or for an image configuration; "" if it names none."""
     if not isinstance(fields, Mapping) or not fields.get("architecture"):
         return ""
-    system, architecture, variant = (str(fields.get(key) or "").lower() for key in ("os", "architecture", "variant"))
+    values = [fields.get(key) or "" for key in ("os", "architecture", "variant")]
+    if any(isinstance(each, list | dict) for each in values):  # `str` fails on deep nesting
+        return "unknown/unknown"
+    system, architecture, variant = (str(each).lower() for each in values)
     architecture = _ALIASES.get(architecture, architecture)
     if variant and architecture != "386" and "/" not in architecture:
         architecture += f"/v{variant}" if variant[0].isdecimal() else f"/{variant}"

@@ -61,3 +61,7 @@ def test_the_limit_is_above_what_real_descriptors_can_fill() -> None:
     count = MANIFEST_BYTES_MAX // len(json.dumps(layer, separators=(",", ":")))
     data = json.dumps({"config": {}, "layers": [layer] * count}).encode()
     assert (len(listed(data)), manifest_media_type(data)) == (count, OCI_MANIFEST)
+
+
+def test_a_digest_that_is_a_deeply_nested_list_is_left_out() -> None:
+    assert listed(b'{"config": {"digest": ' + b"[" * 1015 + b"]" * 1015 + b"}}") == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import orjson
 import pytest
 
 from mirror.content.manifest import Described
@@ -57,3 +58,7 @@ def test_fields_without_an_architecture_name_no_platform(fields: object) -> None
 
 def test_only_the_exact_platform_is_for_here() -> None:
     assert [is_for_here(entry(name).descriptor) for name in (HERE, f"{HERE}/v99", "")] == [True, False, False]
+
+
+def test_an_architecture_that_is_a_deeply_nested_list_is_unknown() -> None:
+    assert platform_of({"architecture": orjson.loads("[" * 1015 + "]" * 1015)}) == "unknown/unknown"
