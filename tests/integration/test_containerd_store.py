@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import os
 import time
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING
 
 import pytest
@@ -287,3 +287,24 @@ async def test_an_event_costs_one_record_and_no_listing(lab: Lab, monkeypatch: p
         await node.ctr("images", "remove", image.name)
         await watcher.until(lambda: watcher.tags == {(APP, Tag("v2")): image.root.digest}, 30)
     assert len(listings) == 2
+
+
+async def test_notes_can_be_written_as_soon_as_an_object_is_reported(lab: Lab) -> None:
+    """containerd moves the file into place before its database has the object."""
+    registry = await lab.add_registry()
+    image = await registry.publish("lib/app:v1", layer_bytes=[1_000] * 20)
+    (node,) = await lab.add_nodes(1)
+    store = ContainerdStore(ContainerdSettings(node.socket, ("unused", "k8s.io")))
+    async with asyncio.timeout(60), aclosing(store.watch()) as batches, asyncio.TaskGroup() as tasks:
+        await anext(batches)
+        tasks.create_task(node.pull(image.name, via="ctr"))
+        writes = []
+        while len(writes) < len(image.objects()):
+            added = [each.digest for each in await anext(batches) if isinstance(each, ContentAdded)]
+            writes += [tasks.create_task(store.write_notes({each: ["one", "two"]})) for each in added]
+    assert {each for write in writes for each in write.result()} == image.objects()
+
+    first, second, *others = image.objects()
+    assert await store.write_notes({first: ["three"], second: [], Digest.of(b"absent"): ["four"]}) == [first, second]
+    assert await store.read_notes() == {first: ["three"]} | {each: ["one", "two"] for each in others}
+    assert "io.skvaller" not in await node.ctr("content", "list", f'digest=="{second}"')

@@ -172,13 +172,15 @@ class Containerd:
             listing = self._list_content(request, metadata=_in(namespace), timeout=COLLECTION_TIMEOUT_S)
             return [info async for response in listing for info in response.info]
 
-    async def set_content_labels(self, namespace: str, digest: Digest, labels: Mapping[str, str]) -> None:
-        """Set some labels of an object and leave the others. An empty value deletes one. A missing object is fine."""
+    async def set_content_labels(self, namespace: str, digest: Digest, labels: Mapping[str, str]) -> Info | None:
+        """Set some labels of an object and leave the others; an empty value deletes one. Returns as `content_info`."""
         assert labels, "without a mask containerd replaces all labels"
         mask = UpdateRequest.FieldMask(paths=[f"labels.{name}" for name in labels])
         request = UpdateRequest(info=Info(digest=str(digest), labels=labels), update_mask=mask)
+        response = InfoResponse()
         with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
-            await self._update_content(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
+            response = await self._update_content(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
+        return response.info if response.HasField("info") else None
 
     async def content_labels(self, namespace: str, digest: Digest) -> Mapping[str, str]:
         """What is noted about an object in a namespace; nothing when it is not there."""

@@ -40,15 +40,18 @@ async def read_notes(containerd: Containerd, namespaces: Sequence[str]) -> dict[
 
 
 async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest: Digest, lines: Sequence[str]) -> bool:
-    """Replace the notes of a manifest in every namespace; whether any of them has it."""
+    """Replace the notes of a manifest in every namespace; whether any of them has it.
+
+    It writes before it reads. containerd moves a new file into place during the transaction that records it, and only
+    a write waits for that transaction.
+    """
+    labels = {f"{NOTE_LABEL}{number}": line for number, line in enumerate([*lines, ""])}
     found = False
     for namespace in namespaces:
-        if info := await containerd.content_info(namespace, digest):
+        if info := await containerd.set_content_labels(namespace, digest, labels):
             found = True
-            labels = {name: "" for name in info.labels if name.startswith(NOTE_LABEL)}
-            labels |= {f"{NOTE_LABEL}{number}": line for number, line in enumerate(lines)}
-            if changed := {name: line for name, line in labels.items() if info.labels.get(name) != line}:
-                await containerd.set_content_labels(namespace, digest, changed)
+            if surplus := {name: "" for name in info.labels if name.startswith(NOTE_LABEL) and name not in labels}:
+                await containerd.set_content_labels(namespace, digest, surplus)
     return found
 
 
