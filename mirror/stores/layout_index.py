@@ -56,7 +56,8 @@ class LayoutIndex:
         """Read the file's bytes; anything but an object with a list of descriptors is a `BrokenIndexError`."""
         try:
             document = orjson.loads(data.removeprefix(BOM_UTF8))
-        except orjson.JSONDecodeError as error:
+            orjson.dumps(document)  # orjson reads deeper nesting than it writes
+        except (orjson.JSONDecodeError, orjson.JSONEncodeError) as error:
             raise BrokenIndexError(f"it is not JSON: {error}") from None
         if not isinstance(document, dict) or not isinstance(document.get("manifests"), list):
             raise BrokenIndexError("it is not an object with a list named manifests")

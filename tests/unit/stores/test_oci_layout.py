@@ -247,6 +247,14 @@ async def test_notes_survive_a_restart_and_go_with_their_image(tmp_path: Path) -
     assert await OciLayout(tmp_path, 1000).read_notes() == {}
 
 
+async def test_notes_are_written_although_another_program_nested_the_index_too_deeply(tmp_path: Path) -> None:
+    image, store = Digest.of(manifest()), OciLayout(tmp_path, 1000)
+    await keep(store, manifest())
+    (tmp_path / "index.json").write_bytes(b'{"manifests": [], "other": ' + b"[" * 300 + b"]" * 300 + b"}")
+    await store.write_notes({image: ["one"]})
+    assert await store.read_notes() == {image: ["one"]}
+
+
 # Ingesting
 
 
