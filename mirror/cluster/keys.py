@@ -48,7 +48,8 @@ PUSH_GROUP: Final = b"H"
 _ALGORITHMS: Final = {"sha256": b"\x01", "sha512": b"\x02"}
 _LENGTHS: Final = {1: ("sha256", 32), 2: ("sha512", 64)}
 _AT_BYTES: Final = 8
-_FACT: Final = re.compile(rb"N([a-z]+) (\d{1,18}) ([!-~]+) ([!-~]+) ([!-~]+/[!-~]+)")
+_TAG_GROUP: Final = re.compile(rb"[!-~]+/[!-~]+")
+_FACT: Final = re.compile(rb"N([a-z]+) (\d{1,18}) ([!-~]+) ([!-~]+) (%s)" % _TAG_GROUP.pattern)
 
 
 def object_name(registry: str, digest: Digest) -> str:
@@ -100,6 +101,11 @@ def parse_fact(key: bytes) -> tuple[bytes, Fact] | None:
 def tag_group(repository: Repository, tag: Tag) -> bytes:
     """The group of all elements about one tag."""
     return f"{repository}:{tag}".encode()
+
+
+def is_tag_group(group: bytes) -> bool:
+    """Whether a fact can name this group. (Any member can send anything.)"""
+    return _TAG_GROUP.fullmatch(group) is not None
 
 
 def tag_of(group: bytes) -> tuple[Repository, Tag] | None:

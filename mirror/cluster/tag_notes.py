@@ -22,7 +22,16 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mirror.cluster.keys import TagElement, TagFact, content_key, fact_key, incomplete_key, parse_fact, tag_group
+from mirror.cluster.keys import (
+    TagElement,
+    TagFact,
+    content_key,
+    fact_key,
+    incomplete_key,
+    is_tag_group,
+    parse_fact,
+    tag_group,
+)
 from mirror.cluster.meaning import Fact, Origin, decide, recall
 from mirror.content.threads import in_thread_or_here
 from mirror.errors import UnavailableError
@@ -108,6 +117,7 @@ class TagNotes:
         self._new_names: dict[bytes, TagSet] = {}
         self._changed_tags: dict[bytes, None] = {}
         self._changed_images: dict[Digest, None] = {}
+        self._unpublished: dict[bytes, None] = {}
         self._unsaved: dict[Digest, None] = {}
         self._woken, self._to_save = asyncio.Event(), asyncio.Event()
 
@@ -116,11 +126,15 @@ class TagNotes:
         if isinstance(event, ContentAdded | ContentRemoved):
             self._content_events += 1
             key = content_key(event.digest)
-            self._changed_tags.update(dict.fromkeys(self._awaited.pop(key, ())))
+            for group in self._awaited.pop(key, ()):
+                self._changed_tags[group] = None
+                if group in self._names and self._names[group].digest == event.digest:
+                    self._loaded = False  # only the file was away, so the store still has the image's notes
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
             if isinstance(event, ContentRemoved) and event.digest in self._images:
                 for group in list(self._images[event.digest].notes):
                     self._drop_note(event.digest, group)
+                    self._awaited[key].append(group)
                 self._forget(event.digest)
         else:
             group = tag_group(event.repository, event.tag)
@@ -147,7 +161,7 @@ class TagNotes:
         """Handle all changes so far. While the store does not answer, only its names are published."""
         try:
             if not self._loaded:
-                self._load(await self._store.read_notes())
+                await self._load(await self._store.read_notes())
             while self._new_names:
                 await self._take_names()
         except UnavailableError:
@@ -158,15 +172,20 @@ class TagNotes:
             return
         await self._publish()  # first withdraw what the store has lost, or it would be noted again
         self._hear_cluster()
-        while self._changed_tags or self._changed_images:
-            groups = _take(self._changed_tags)
-            for group in groups:
-                self._review(group)
-            while self._changed_images:
-                groups += await self._take_inventories(_take(self._changed_images))
-            for group in groups:
-                self._advertise(group)
-            await self._publish()
+        while self._loaded and (self._changed_tags or self._changed_images or self._unpublished):
+            if self._changed_tags:
+                for group in _take(self._changed_tags):
+                    self._review(group)
+                    self._unpublished[group] = None
+            elif self._changed_images:  # before publishing, because an image without platforms suits every node
+                try:
+                    await self._take_inventories(_take(self._changed_images))
+                except OSError:
+                    return  # no file can be opened now, so the next call continues
+            else:
+                for group in _take(self._unpublished):
+                    self._advertise(group)
+                await self._publish()
             await asyncio.sleep(0)
 
     async def save(self) -> None:
@@ -200,15 +219,17 @@ class TagNotes:
                 await asyncio.sleep(RETRY_S)
                 self._to_save.set()
 
-    def _load(self, notes: dict[Digest, list[str]]) -> None:
-        for digest, lines in notes.items():
-            if self._advertised.has(content_key(digest)):
+    async def _load(self, notes: dict[Digest, list[str]]) -> None:
+        self._loaded = True
+        for number, (digest, lines) in enumerate(notes.items(), 1):
+            if digest not in self._images and self._advertised.has(content_key(digest)):
                 for group, fact in filter(None, (parse_fact(line.encode()) for line in lines)):
                     self._set_note(digest, group, (*self._note(digest, group), fact))
                     self._changed_tags[group] = None
                 if digest in self._images:
                     self._images[digest].saved = hash(tuple(lines))
-        self._loaded = True
+            if number % STEP_ITEMS == 0:
+                await asyncio.sleep(0)
 
     async def _take_names(self) -> None:
         """Note how the images of new names arrived, unless that is known."""
@@ -265,7 +286,7 @@ class TagNotes:
 
     def _review(self, group: bytes) -> None:
         """Bring the notes about one tag up to date, on every image here that the tag pointed to."""
-        if b"/" not in group:  # not a tag
+        if not is_tag_group(group):
             return
         now = self._clock()
         images = dict.fromkeys(self._images_of.get(group, ()))
@@ -308,18 +329,20 @@ class TagNotes:
             return answer
         return answer if answer.at_ms - noted.at_ms > RENEWAL_S * 1000 else noted
 
-    async def _take_inventories(self, digests: list[Digest]) -> list[bytes]:
-        """Returns the tags of these images."""
+    async def _take_inventories(self, digests: list[Digest]) -> None:
+        """Raises `OSError` as `take_inventory` does, and then keeps the images for the next call."""
         events_before = self._content_events
-        found = await in_thread_or_here(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
-        groups: list[bytes] = []
+        try:
+            found = await in_thread_or_here(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
+        except OSError:
+            self._changed_images.update(dict.fromkeys(digests))
+            raise
         for digest, inventory in zip(digests, found, strict=True):
             if image := self._images.get(digest):
                 if events_before != self._content_events and image.inventory != inventory:
                     self._changed_images[digest] = None  # an event may have been about a part that was not known yet
                 self._set_inventory(digest, inventory)
-                groups += image.notes
-        return groups
+                self._unpublished.update(dict.fromkeys(image.notes))
 
     def _advertise(self, group: bytes) -> None:
         """Make this node's elements about a tag equal to its name, its notes and the answer that it repeats."""

@@ -15,7 +15,8 @@ import orjson
 
 from mirror.content.manifest import Described, descriptors
 from mirror.content.platforms import best_first, platform_of
-from mirror.oci import MANIFEST_BYTES_MAX, Kind
+from mirror.oci import MANIFEST_BYTES_MAX, Kind, check_json_size
+from mirror.stores.whole_files import SHORTAGES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -38,19 +39,24 @@ class Inventory(NamedTuple):
 
 
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
-    """Read an image's manifests. Blocks.
+    """Read an image's manifests. Blocks. Raises `OSError` only while the process lacks descriptors or memory.
 
     An index is complete if its image for this machine is. Without one, any complete image is enough.
     """
 
     def listed(manifest: Digest) -> list[Described] | None:
-        with suppress(OSError, ValueError):
+        with suppress(ValueError):
             return descriptors(read(manifest))
         return None
 
     def read(digest: Digest) -> bytes:
-        with file_of(digest).open("rb") as file:
-            return file.read(MANIFEST_BYTES_MAX)
+        try:
+            with file_of(digest).open("rb") as file:
+                return file.read(MANIFEST_BYTES_MAX)
+        except OSError as error:
+            if error.errno in SHORTAGES:
+                raise
+            return b""
 
     def has_all(objects: list[Described]) -> bool:
         return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
@@ -59,9 +65,9 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     entries = [each for each in objects if each.kind is Kind.MANIFEST][:ENTRIES_MAX]
     if not entries:
         platform = ""
-        with suppress(OSError, ValueError):
+        with suppress(ValueError):
             if objects and objects[0].role == "config":
-                platform = platform_of(orjson.loads(read(objects[0].digest)))
+                platform = platform_of(orjson.loads(check_json_size(read(objects[0].digest))))
         return Inventory(_names([platform]), has_all(objects), frozenset(each.digest for each in objects))
 
     entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
@@ -70,7 +76,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     complete = [each for each in present if has_all(images[each.digest])]
     return Inventory(
         _names(map(_platform, complete or present or entries)),
-        any(each in complete for each in best_first(present)[:1] or present),
+        any(has_all(images[each.digest]) for each in best_first(present)[:1] or present),
         frozenset(each.digest for some in (entries, *images.values()) for each in some),
     )
 

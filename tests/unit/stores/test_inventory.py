@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mirror.content.platforms import HERE
-from mirror.oci import Digest
+from mirror.oci import JSON_VALUES_MAX, Digest
 from mirror.stores.inventory import take_inventory
 
 OWN = dict(zip(("os", "architecture", "variant"), HERE.split("/"), strict=False))
@@ -20,7 +20,7 @@ class Blobs:
         self.directory = directory
 
     def add(self, document, *, present=True):
-        data = json.dumps(document).encode()
+        data = json.dumps(document).replace('"DEEP"', "[" * 1015 + "]" * 1015).encode()
         if present:
             (self.directory / Digest.of(data).hex).write_bytes(data)
         return {"digest": str(Digest.of(data))}
@@ -62,3 +62,13 @@ def test_an_artifact_runs_anywhere_and_a_layer_with_a_url_need_not_be_there(blob
 @pytest.mark.parametrize("architecture", ["a b", "a,b", "\n", "å", "x" * 999])
 def test_a_platform_that_cannot_be_published_runs_nowhere(blobs: Blobs, architecture: str) -> None:
     assert blobs.inventory(blobs.image({"architecture": architecture}))[0] == ("unknown/unknown",)
+
+
+def test_a_configuration_with_too_many_values_is_not_parsed(blobs: Blobs) -> None:
+    config = blobs.add(FOREIGN | {"history": [{}] * JSON_VALUES_MAX})
+    assert blobs.inventory(blobs.add({"config": config})) == ((), True)
+
+
+def test_an_index_may_list_an_image_twice_with_deeply_nested_values(blobs: Blobs) -> None:
+    entry = {"other": "DEEP"} | blobs.image(OWN)
+    assert blobs.inventory(blobs.add({"manifests": [entry | {"platform": FOREIGN}, entry]}))[1]
