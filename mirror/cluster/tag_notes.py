@@ -31,6 +31,7 @@ from mirror.cluster.keys import (
     is_tag_group,
     parse_fact,
     tag_group,
+    tag_of,
 )
 from mirror.cluster.meaning import Fact, Origin, decide, recall
 from mirror.content.threads import in_thread_or_here
@@ -128,8 +129,9 @@ class TagNotes:
             key = content_key(event.digest)
             for group in self._awaited.pop(key, ()):
                 self._changed_tags[group] = None
-                if group in self._names and self._names[group].digest == event.digest:
-                    self._loaded = False  # only the file was away, so the store still has the image's notes
+                if (name := self._names.get(group)) and name.digest == event.digest and (tag := tag_of(group)):
+                    self._loaded = False  # if only the file was away, the store still has the image's notes
+                    self._new_names.setdefault(group, TagSet(*tag, event.digest, name.at))  # else note its arrival
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
             if isinstance(event, ContentRemoved) and event.digest in self._images:
                 for group in list(self._images[event.digest].notes):
@@ -160,10 +162,11 @@ class TagNotes:
     async def settle(self) -> None:
         """Handle all changes so far. While the store does not answer, only its names are published."""
         try:
-            if not self._loaded:
-                await self._load(await self._store.read_notes())
-            while self._new_names:
-                await self._take_names()
+            while self._new_names or not self._loaded:
+                if self._loaded:
+                    await self._take_names()
+                else:
+                    await self._load(await self._store.read_notes())
         except UnavailableError:
             for group, event in self._new_names.items():
                 self._names[group] = TagElement(TagFact.STORED, event.at, event.digest, group)
@@ -172,7 +175,7 @@ class TagNotes:
             return
         await self._publish()  # first withdraw what the store has lost, or it would be noted again
         self._hear_cluster()
-        while self._loaded and (self._changed_tags or self._changed_images or self._unpublished):
+        while (self._changed_tags or self._changed_images or self._unpublished) and self._loaded:
             if self._changed_tags:
                 for group in _take(self._changed_tags):
                     self._review(group)
@@ -244,7 +247,7 @@ class TagNotes:
             del self._new_names[group]
             self._names[group] = TagElement(TagFact.STORED, event.at, event.digest, group)
             self._changed_tags[group] = None
-            if not self._advertised.has(content_key(event.digest)):
+            if not self._has_or_awaits(event.digest, group):
                 continue
             note = self._note(event.digest, group)
             if arrival := arrivals.get(group):
@@ -278,6 +281,9 @@ class TagNotes:
         if self._clock() >= self._rescan_at:  # rids `_awaited` and `_answers` of tags that are gone
             self._rescan_at, self._heard = self._clock() + RENEWAL_S, 0
             self._awaited.clear()
+            for group, name in self._names.items():  # a manifest may arrive before its tag is reviewed
+                if name.digest and name.digest not in self._images:
+                    self._has_or_awaits(name.digest, group)
             if len(self._answers) > ANSWERS_KEPT:
                 self._answers = {tag: each for tag, each in self._answers.items() if self._node.keys_in_group(tag)}
         self._changed_tags.update(dict.fromkeys(self._disputed))  # withdrawn elements cause no event
@@ -299,14 +305,20 @@ class TagNotes:
         answer = meaning if meaning and meaning.is_answer else None
         recalled = recall(facts, answer, int(now * 1000))
         for digest in dict.fromkeys(each.digest for each in facts if each.digest):
-            if self._advertised.has(key := content_key(digest)):
+            if self._has_or_awaits(digest, group):
                 images[digest] = None
-            elif group not in self._awaited[key]:
-                self._awaited[key].append(group)
         for digest in images:
             noted = next((each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None)
             fact = self._renewed(group, noted, answer, facts) if answer else noted or _arrival(digest, facts)
             self._set_note(digest, group, tuple(filter(None, (fact, recalled))))
+
+    def _has_or_awaits(self, digest: Digest, group: bytes) -> bool:
+        """Whether the store has an image. If not, the tag is handled again when the image arrives."""
+        if self._advertised.has(key := content_key(digest)):
+            return True
+        if group not in self._awaited[key]:
+            self._awaited[key].append(group)
+        return False
 
     def _remember_answer(self, group: bytes, facts: list[Fact], now_ms: int) -> None:
         """Repeat the newest answer from when an outdated one would win until no node states an outdated one."""

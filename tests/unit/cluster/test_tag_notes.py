@@ -34,6 +34,7 @@ class Agent:
         index = Index(group_of)
         self.directory, self.stored, self.advertised = directory, {}, Advertised()
         self.member, self.other = Member(index), Member(index)
+        self.pulled = False
         self.tags = ClusterTags(self.member, "linux/amd64")
         self.notes = TagNotes(self.member, self.tags, self, self.advertised, publish=self.publish, clock=lambda: NOW)
 
@@ -70,7 +71,7 @@ class Agent:
         return notes
 
     async def arrivals(self, tags):
-        return [Arrival(each.at * 1000, pulled=False) for each in tags]
+        return [Arrival(each.at * 1000, pulled=self.pulled) for each in tags]
 
     def blob_file(self, digest: Digest) -> Path:
         return self.directory / digest.hex
@@ -137,3 +138,30 @@ async def test_notes_survive_while_containerd_moves_its_content(agent: Agent, *,
     await agent.settle()
     assert agent.member.holds(answer)
     assert agent.stored == {image: labels}
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_a_pulled_image_is_no_import_when_its_name_is_seen_before_its_manifest(agent: Agent, turns: int) -> None:
+    """containerd's events and the listing of its content directory are separate streams."""
+    agent.pulled = True
+    agent.notes.heard(TagSet(APP, V1, image := Digest.of(b"{}"), NOW))
+    for number in range(2 * STEP_ITEMS):  # these are reviewed first
+        agent.notes._changed_tags[b"%s.%d" % (GROUP, number)] = None
+    settling = asyncio.create_task(agent.notes.settle())
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    agent.add({})
+    await settling
+    await agent.settle()
+    assert agent.stored == {image: (fact_key(GROUP, Fact(Origin.PULL, NOW * 1000, image)).decode(),)}
+
+
+async def test_a_pulled_image_is_no_import_when_its_manifest_is_removed_and_fetched_again(agent: Agent) -> None:
+    agent.pulled = True
+    agent.notes.heard(TagSet(APP, V1, image := agent.add_image(), NOW))
+    await agent.settle()
+    agent.remove(image)
+    await agent.settle()
+    agent.add_image()
+    await agent.settle()
+    assert agent.stored == {image: (fact_key(GROUP, Fact(Origin.PULL, NOW * 1000, image)).decode(),)}
