@@ -238,6 +238,8 @@ class Paths:
             health.probe_failed(name, str(error), began, counts=counts)
             if isinstance(error, UnreachableError):
                 self._questions.end(name)
+        except OSError as error:  # this node has no free descriptor, which says nothing about the peer
+            log.debug("cannot probe %s: %s", name, error)
         finally:
             path.probe = path.deadline = None
         self._apply(path, was_down=was_down)

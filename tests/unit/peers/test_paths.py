@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import gc
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 
@@ -215,6 +217,35 @@ def test_a_peer_that_fails_again_after_a_request_reopened_its_path_is_probed_at_
         wires.silent.add("peer")
         assert await wires.time_to_fail("peer") < 1.0
         await wires.paths.aclose()
+
+    run(scene())
+
+
+def test_a_probe_without_a_free_descriptor_changes_no_verdict_and_raises_nothing() -> None:
+    class Short(Wires):
+        lacks_descriptors = False
+
+        async def _answer(self, name: str, size: int = 0) -> None:
+            if self.lacks_descriptors:
+                raise OSError(errno.EMFILE, "Too many open files")
+            await super()._answer(name, size)
+
+    async def scene() -> None:
+        wires, escaped = Short("down"), []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: escaped.append(context))
+        await wires.time_to_fail("down")
+        wires.lacks_descriptors = True
+        wires.paths.look(["up"])
+        await asyncio.sleep(60)
+        assert list(wires.paths.closed()) == ["down"]
+        assert wires.samples.total() < 30
+        wires.lacks_descriptors = False
+        wires.silent.clear()
+        await asyncio.sleep(2 * TIMING.reprobe_s_max)
+        assert not wires.paths.closed()
+        await wires.paths.aclose()
+        gc.collect()
+        assert not escaped
 
     run(scene())
 
