@@ -117,8 +117,11 @@ class Sender:
             size = os.sendfile(self._client.fileno(), piece.descriptor, position, size)
         except BlockingIOError:
             return
-        except ConnectionError as error:
-            raise ClientGoneError(str(error), self.sent) from None
+        except OSError as error:
+            # ETIMEDOUT and EHOSTUNREACH can come from the connection, or from a network filesystem.
+            if isinstance(error, ConnectionError) or not _is_connected(self._client):
+                raise ClientGoneError(str(error), self.sent) from None
+            raise
         if not size:
             raise OSError(f"the file ended {piece.length - self.sent} bytes early")
         self._count(size)
@@ -266,6 +269,14 @@ class Pipes:
             self._count -= 1
             os.close(read_end)
             os.close(write_end)
+
+
+def _is_connected(client: socket.socket) -> bool:
+    try:
+        client.getpeername()
+    except OSError:
+        return False
+    return True
 
 
 def _is_cached(file: int, start: int, end: int) -> bool:

@@ -22,6 +22,7 @@ import pytest
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from mirror.content.pieces import FilePiece
 from mirror.server import http_server, sendfile, zero_copy
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from tests.serving import HOST, free_port, serving
@@ -295,6 +296,32 @@ async def test_a_file_deleted_meanwhile_is_sent_to_its_end(app: App) -> None:
         await until(lambda: app.running == 1)
         app.file.unlink()
         assert await http.answer() == DATA
+
+
+@pytest.mark.parametrize("code", [errno.ETIMEDOUT, errno.EHOSTUNREACH])
+@pytest.mark.parametrize("fails", ["connection", "filesystem"])
+async def test_a_network_error_is_blamed_on_the_file_only_while_the_client_is_connected(
+    monkeypatch: pytest.MonkeyPatch, fails: str, code: int
+) -> None:
+    """sendfile(2) has the same errors for a client that vanished and for a network filesystem."""
+
+    def fail(*_: object) -> int:
+        raise OSError(code, os.strerror(code))
+
+    with (
+        socket.create_server((HOST, 0)) as listener,
+        socket.create_connection(listener.getsockname()) as connection,
+        listener.accept()[0] as client,
+    ):
+        if fails == "connection":  # a reset leaves the socket in the same state as a timeout
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            client.close()
+            with pytest.raises(ConnectionResetError):
+                connection.recv(1)
+        monkeypatch.setattr(os, "sendfile", fail)
+        with pytest.raises((ClientGoneError, OSError)) as raised:
+            sendfile.Sender(connection)._send_part(FilePiece(-1, 0, 1), 0, 1)
+    assert isinstance(raised.value, ClientGoneError) == (fails == "connection")
 
 
 async def test_a_source_that_breaks_off_delivers_what_it_gave_and_says_how_much(app: App) -> None:
