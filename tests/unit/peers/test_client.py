@@ -216,7 +216,7 @@ async def test_a_peer_that_is_silent_in_the_middle_of_a_body_has_broken_off() ->
 async def test_a_peer_that_cannot_be_reached_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with client(connect_s=0.1) as http:
         with pytest.raises(UnavailableError, match="refused"):
-            await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {})
+            await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {}, connect_s=30)
 
         async def never(*_: object) -> None:
             await asyncio.sleep(30)
