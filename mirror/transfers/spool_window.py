@@ -46,11 +46,11 @@ class Window:
         self._readers = readers
         self._changed = changed
 
-    async def make_room(self, written: int, length: int) -> None:
+    async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
         """Wait until there is space for `length` bytes behind those that are `written`.
 
-        While there is no reader this waits for one, without end. Raises `UnavailableError` when the filesystem cannot
-        punch.
+        Readers cannot get the last `held_back` of those yet. While there is no reader this waits for one, without end.
+        Raises `UnavailableError` when the filesystem cannot punch.
         """
         while written + length - self.start > self._file.room:
             if await self._file.grow():
@@ -58,23 +58,23 @@ class Window:
             passed = min([written, *(reader.position for reader in self._readers)]) if self._readers else self.start
             passed -= passed % PUNCH_BYTES
             if passed <= self.start:
-                await self._step(written)
+                await self._step(written - held_back)
                 continue
             start, self.start = self.start, passed  # nobody joins there from now on
             if not await self._file.punch(start, passed):
                 raise UnavailableError("the spool is full, and its filesystem cannot free parts of a file")
             self._file.shrink(written + length - self.start)
 
-    async def _step(self, written: int) -> None:
+    async def _step(self, readable: int) -> None:
         """Wait for a change. Leave the slowest reader behind if it stands still while another one waits."""
-        if not self._holds_up(written):
+        if not self._holds_up(readable):
             await self._changed()
             return
         slowest = min(self._readers, key=lambda reader: reader.position)
         moves = slowest.moves
 
         def stands_in_the_way() -> bool:
-            return slowest in self._readers and slowest.moves == moves and self._holds_up(written)
+            return slowest in self._readers and slowest.moves == moves and self._holds_up(readable)
 
         try:
             async with asyncio.timeout(HELD_UP_S):
@@ -85,6 +85,6 @@ class Window:
                 slowest.left_behind = True
                 self._readers.remove(slowest)
 
-    def _holds_up(self, written: int) -> bool:
-        """Whether a reader has reached the writer, and so waits for the slowest one."""
-        return any(reader.position == written for reader in self._readers)
+    def _holds_up(self, readable: int) -> bool:
+        """Whether a reader is at or beyond the end of what can be read, and so waits for the slowest one."""
+        return any(reader.position >= readable for reader in self._readers)

@@ -358,7 +358,7 @@ class Transfer:
         while self.written - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps:
             await self._readers_changed.wait()
         if self._window is not None:
-            await self._window.make_room(self.written, length)
+            await self._window.make_room(self.written, length, self.written - self.readable)
 
     def gather_s(self) -> float:
         """Less time while another node follows."""

@@ -937,3 +937,25 @@ async def test_what_is_to_be_verified_is_given_again_when_a_window_has_passed_it
         first, second = [await here.open(source, request, verify=True) for _ in range(2)]
         for content in (first, second):
             await content.body.aclose()
+
+
+async def test_a_reader_that_stands_still_does_not_hold_up_one_that_is_ahead_of_the_window(tmp_path, monkeypatch):
+    """As the client of a relay is, when the transfer for a follower replaces it."""
+    source, rest = FakeRegistry(LARGE, len(LARGE)), range(5 * PUNCH_BYTES, len(LARGE))
+    async with windows(tmp_path, monkeypatch) as here, aclosing((await here.open(source, LARGE_BLOB)).body):
+        [(_, each)] = here.transfers
+        async with asyncio.timeout(30):
+            assert await read_all(each.take_over(rest), len(rest)) == LARGE[rest.start :]
+
+
+async def test_a_reader_that_stands_still_does_not_hold_up_one_that_waits_for_the_hash(tmp_path, monkeypatch):
+    """The window is full within the end that is held back, so no reader can reach the writer."""
+    data = LARGE[: 4 * PUNCH_BYTES + 1000]
+    source, request = FakeRegistry(data, len(data) - 2000), BLOB.by_digest(Digest.of(data))
+    async with windows(tmp_path, monkeypatch) as here, asyncio.timeout(30):
+        async with aclosing((await here.open(source, request, verify=True)).body):
+            [(_, each)] = here.transfers
+            while each.written < source.open_until:
+                await asyncio.sleep(0.01)
+            source.open_until = len(data)
+            assert await here.read(source, request, verify=True) == data
