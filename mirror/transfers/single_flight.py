@@ -16,6 +16,7 @@ from mirror import released
 from mirror.cluster.keys import object_name
 from mirror.content.gaps import Gaps
 from mirror.content.resuming import ResumingBody, resuming
+from mirror.content.source import MemoryBody
 from mirror.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, hashed_on_its_way, open_verified
 from mirror.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
 from mirror.oci import Digest, Kind
@@ -229,7 +230,7 @@ class Transfers:
         | is tiny and verified | memory |
         | comes from a holder that serves no other node, and needs no hash | a relay |
         | fits into the spool | a spool file |
-        | does not fit | a relay; memory if it is small; nowhere (None) with `verify` |
+        | does not fit | a relay; memory if it is small; else nowhere (None) with `verify` |
         """
         key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as unless_used:
@@ -411,8 +412,8 @@ class _Opening:
 
 
 async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
-    """A small blob for which the spool has no space, from the open response. None if that fails, or with `verify`."""
-    if verify:
+    """A small blob that has no file, from the open response. None if that fails, or with `verify` if it streams."""
+    if verify and not isinstance(content.body, MemoryBody):
         await content.body.aclose()
         return None
 

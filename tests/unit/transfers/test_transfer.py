@@ -959,3 +959,12 @@ async def test_a_reader_that_stands_still_does_not_hold_up_one_that_waits_for_th
                 await asyncio.sleep(0.01)
             source.open_until = len(data)
             assert await here.read(source, request, verify=True) == data
+
+
+@pytest.mark.parametrize("data", [b"", SMALL[:500_000]], ids=["empty", "small"])
+async def test_a_blob_in_memory_is_verified_without_the_spool(tmp_path, data):
+    request = BLOB.by_digest(Digest.of(data))
+    async with place(tmp_path, 0) as here:
+        assert await here.read(FakeRegistry(objects={request.digest: data}), request, verify=True) == data
+        with pytest.raises(UnavailableError):
+            await here.open(FakeRegistry(objects={request.digest: data + b"wrong" * 60_000}), request, verify=True)
