@@ -366,8 +366,8 @@ class Settings:
         Choice(VERIFY),
         "`runtime`: the runtime verifies objects above 8 MB, and the agent hashes only suspect ones. `always`: the "
         "agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. It then refuses a "
-        "request if the spool is full or the range is far ahead of the download; containerd falls back to the "
-        "registry, but podman's pull fails.",
+        "large or slow object if the spool is full or the range is far ahead of the download; containerd falls back "
+        "to the registry, but podman's pull fails.",
         default="runtime",
     )
 
