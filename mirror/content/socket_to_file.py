@@ -148,6 +148,15 @@ def wake_for(connection: socket.socket, size: int) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
 
 
+def is_connected(connection: socket.socket) -> bool:
+    """Whether the kernel still has the connection."""
+    try:
+        connection.getpeername()
+    except OSError:
+        return False
+    return True
+
+
 async def finished(work: Coroutine[None, None, T]) -> T:
     """Run `work` to its end, even if the caller is cancelled.
 

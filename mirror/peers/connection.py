@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from mirror import released
 from mirror.content.http_response import reason
+from mirror.content.socket_to_file import is_connected
 from mirror.errors import UnavailableError
 from mirror.peers.health import TIMING
 
@@ -56,7 +57,7 @@ async def open_socket(place: Place, within_s: float) -> socket.socket:
             async with asyncio.timeout(within_s):
                 await asyncio.get_running_loop().sock_connect(plain, (address, port))
         except TimeoutError as error:
-            if not _is_connected(plain):  # else only this process was late
+            if not is_connected(plain):  # else only this process was late
                 raise UnreachableError(f"it cannot be reached within {within_s:.2g} s") from error
         except OSError as error:
             raise UnreachableError(reason(error)) from error
@@ -64,11 +65,3 @@ async def open_socket(place: Place, within_s: float) -> socket.socket:
         plain.close()
         raise
     return plain
-
-
-def _is_connected(plain: socket.socket) -> bool:
-    try:
-        plain.getpeername()
-    except OSError:
-        return False
-    return True

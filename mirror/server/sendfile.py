@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror import released
 from mirror.content.pieces import NOT_KEPT
-from mirror.content.socket_to_file import GATHER_S, wake_for, worth_waking
+from mirror.content.socket_to_file import GATHER_S, is_connected, wake_for, worth_waking
 from mirror.content.threads import NoThreadError, begin_in_thread
 from mirror.server.asgi_extensions import ClientGoneError
 
@@ -119,7 +119,7 @@ class Sender:
             return
         except OSError as error:
             # ETIMEDOUT and EHOSTUNREACH can come from the connection, or from a network filesystem.
-            if isinstance(error, ConnectionError) or not _is_connected(self._client):
+            if isinstance(error, ConnectionError) or not is_connected(self._client):
                 raise ClientGoneError(str(error), self.sent) from None
             raise
         if not size:
@@ -269,14 +269,6 @@ class Pipes:
             self._count -= 1
             os.close(read_end)
             os.close(write_end)
-
-
-def _is_connected(client: socket.socket) -> bool:
-    try:
-        client.getpeername()
-    except OSError:
-        return False
-    return True
 
 
 def _is_cached(file: int, start: int, end: int) -> bool:
