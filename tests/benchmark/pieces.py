@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from mirror.oci import OCI_MANIFEST
 from tests.benchmark.herd import MEGABYTE, limit
 from tests.benchmark.measure import Server
-from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met, eventually
+from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met, all_see
 from tests.lab import Lab
 from tests.lab.process import run
 from tests.lifecycle.versions import RELEASED, eager, source
@@ -49,11 +49,7 @@ async def measure(lab: Lab, registry: Registry, nodes: list[Node], image: Image,
     [layer] = image.layers()
     await fetch(nodes[0], registry, f"manifests/{image.root.digest}")
     await fetch(nodes[0], registry, f"blobs/{layer}")
-
-    async def heard() -> bool:
-        return all([f'"{nodes[0].name}"' in await agent.probe(f"-/api/find?what={layer}") for agent in agents])
-
-    await eventually(heard, SEEN_S)
+    await all_see(agents, [layer], nodes[0].name, within_s=SEEN_S)
     takers = nodes[1:]
     await asyncio.gather(*(fetch(node, registry, f"manifests/{image.root.digest}") for node in takers))
     await asyncio.sleep(SETTLE_S)

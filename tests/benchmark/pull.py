@@ -13,7 +13,7 @@ import argparse
 import asyncio
 import statistics
 
-from tests.integration.agents import observer, seen, start_agents
+from tests.integration.agents import all_see, start_agents
 from tests.lab import Lab
 from tests.lab.process import run
 
@@ -30,10 +30,8 @@ async def main(rounds: int, megabytes: int, mbit: int) -> None:
         (holder,) = await lab.add_nodes(1)
         await holder.pull(image.name)
         direct_nodes, mirrored_nodes = await lab.add_nodes(rounds), await lab.add_nodes(rounds)
-        await start_agents([holder, *mirrored_nodes], registry)
-        async with observer(lab) as node:
-            for digest in image.objects():
-                await seen(node, digest, {holder.name}, 10)
+        agents = await start_agents([holder, *mirrored_nodes], registry)
+        await all_see(agents, image.objects(), holder.name)
         for number, (alone, mirrored) in enumerate(zip(direct_nodes, mirrored_nodes, strict=True), 1):
             if mbit:
                 limit = ("rate", f"{mbit}mbit", "burst", "1mb", "latency", "50ms")

@@ -6,18 +6,19 @@ import asyncio
 import json
 import re
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
 from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
-from mirror.cluster.index import Cluster
-from mirror.cluster.keys import content_key, group_of
-from mirror.oci import Digest, Repository, Tag
-from tests.lab import Lab, Node, Registry
+from mirror.cluster.keys import group_of
+from mirror.oci import Digest
+from tests.lab import Image, Lab, Node, Registry
 from tests.lab.process import Process
 
 ROOT = Path(__file__).parent.parent.parent
@@ -88,6 +89,11 @@ class Agent:
         url = f"http://127.0.0.1:{CLIENT_PORT}/{page}"
         return await self.node.run("curl", "--silent", "--max-time", "5", "--write-out", "%{http_code}", url)
 
+    async def ask(self, question: str) -> Any:
+        """The answer of its local API. Raises `CommandError` when it does not answer, or with an error."""
+        url = f"http://127.0.0.1:{CLIENT_PORT}/-/api/{question}"
+        return json.loads(await self.node.run("curl", "--silent", "--fail-with-body", "--max-time", "20", url))
+
     async def fetch(self, path: str) -> str | None:
         """A page of its port for Prometheus; None when it does not answer."""
         try:
@@ -157,13 +163,61 @@ async def all_met(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) ->
 
 
 async def all_agree(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) -> None:
-    """Wait until the agents that run know of equally much: what one of them was seen to know, the others know too."""
+    """Wait until the running agents count the same keys for each live member, as many as that member itself does.
+
+    Members that are gone are left out, because gossip does not repair what an agent missed of them.
+    """
 
     async def equal() -> bool:
-        running = [agent for agent in agents if agent.process.running]
-        return len({await agent.metric("skvaller_gossip_pairs") for agent in running}) <= 1
+        views = [await agent.ask("members") for agent in agents if agent.process.running]
+        counts = [{each["name"]: each["keys"] for each in view if each["state"] == "alive"} for view in views]
+        return all(each == counts[0] for each in counts)
 
     await eventually(equal, within_s)
+
+
+async def all_see(
+    agents: Sequence[Agent],
+    digests: Iterable[Digest],
+    *holders: str,
+    only: bool = True,
+    within_s: float = READY_TIMEOUT_S,
+) -> None:
+    """Wait until each running agent knows that these members hold the objects, and with `only` that no other does.
+
+    An observer cannot stand in for the agents: it joins with a snapshot, which can be newer than their last update.
+    """
+
+    def names(found: dict) -> set[str]:
+        return {each["name"] for each in found["holders"] if only or each["name"] in holders}
+
+    for digest in digests:
+        await _all_find(agents, str(digest), names, set(holders), within_s)
+
+
+async def all_see_tag(agents: Sequence[Agent], name: str, digest: Digest, within_s: float = READY_TIMEOUT_S) -> None:
+    """Wait until each running agent knows that the tag in an image's name means a digest."""
+    await _all_find(agents, name, lambda found: found["digest"], str(digest), within_s)
+
+
+async def all_see_image(agents: Sequence[Agent], image: Image, *holders: str) -> None:
+    """Wait until each running agent knows an image's holders and its tag, and so could serve it without a registry."""
+    await all_see(agents, image.objects(), *holders)
+    await all_see_tag(agents, image.name, image.root.digest)
+    await all_agree(agents)
+
+
+async def _all_find(
+    agents: Sequence[Agent], what: str, read: Callable[[dict], object], expected: object, within_s: float
+) -> None:
+    for agent in [each for each in agents if each.process.running]:
+        deadline = time.monotonic() + within_s
+        while True:
+            is_last = time.monotonic() > deadline  # a slow answer may be stale, so the last question starts late
+            if (found := read(await agent.ask(f"find?what={what}"))) == expected:
+                break
+            assert not is_last, f"after {within_s} s {agent.node.name} finds {found} for {what}, not {expected}"
+            await asyncio.sleep(POLL_S)
 
 
 @asynccontextmanager
@@ -180,40 +234,11 @@ async def observer(lab: Lab, *, secret: bytes = SECRET) -> AsyncGenerator[Gossip
         yield node
 
 
-def holders(node: GossipNode, digest: Digest) -> set[str]:
-    """The names of the visible members that hold an object."""
-    return {member.name for member in node.holders(content_key(digest))}
-
-
 async def eventually(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> None:
     """Wait until a condition holds. Raises `TimeoutError`."""
     async with asyncio.timeout(timeout_s):
         while not await condition():
             await asyncio.sleep(POLL_S)
-
-
-async def seen(node: GossipNode, digest: Digest, names: set[str], timeout_s: float) -> None:
-    """Wait until an object is held by just these members, as the observer sees it."""
-
-    async def right() -> bool:
-        return holders(node, digest) == names
-
-    try:
-        await eventually(right, timeout_s)
-    except TimeoutError:
-        raise AssertionError(f"after {timeout_s} s {digest} is held by {holders(node, digest)}, not {names}") from None
-
-
-async def tag_seen(node: GossipNode, name: str, digest: Digest, timeout_s: float) -> None:
-    """Wait until the cluster knows that the tag in an image's name means a digest."""
-    registry, _, rest = name.partition("/")
-    repository, _, tag = rest.rpartition(":")
-    cluster = Cluster(node)
-
-    async def known() -> bool:
-        return cluster.last_known(Repository.parse(registry, repository), Tag.parse(tag)) == digest
-
-    await eventually(known, timeout_s)
 
 
 async def tag_pages(node: Node, first: str) -> tuple[list[list[str]], bool]:

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from mirror.peers.quarantine import COMMIT_S
-from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, eventually, start_agents
+from tests.integration.agents import CLIENT_PORT, all_see, start_agents
 from tests.lab import Lab, PullError
 
 pytestmark = pytest.mark.timeout(120)
@@ -24,11 +24,7 @@ async def two_nodes(lab):
     (layer,) = image.layers()
     _, agent = await start_agents([holder, node], registry)
     await holder.pull(image.name)
-
-    async def known():
-        return all([f'"{holder.name}"' in await agent.probe(f"-/api/find?what={each}") for each in image.objects()])
-
-    await eventually(known, READY_TIMEOUT_S)
+    await all_see([agent], image.objects(), holder.name)
     return registry, image, layer, agent
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.integration.agents import observer, start_agents, tag_pages, tag_seen
+from tests.integration.agents import all_see_tag, start_agents, tag_pages
 
 if TYPE_CHECKING:
     from tests.lab import Lab
@@ -23,9 +23,8 @@ async def test_tags_are_listed_by_the_registry_and_without_it_as_the_cluster_kno
 
     for image in images[1:]:
         await one.pull(image.name)
-    async with observer(lab) as cluster:
-        for image in images[1:]:
-            await tag_seen(cluster, image.name, image.root.digest, 3)
+    for image in images[1:]:
+        await all_see_tag(agents, image.name, image.root.digest)
     await registry.stop()
     for first in ("/v2/lib/app/tags/list?n=3&ns=registry.test", "/v2/registry.test/lib/app/tags/list?n=3"):
         assert await tag_pages(two, first) == ([["v2", "v3", "v4"], ["v5"]], True)

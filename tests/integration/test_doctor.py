@@ -22,6 +22,7 @@ from tests.integration.agents import (
     ROUTER_PORT,
     Agent,
     all_met,
+    all_see,
     eventually,
     start_agents,
 )
@@ -205,12 +206,7 @@ async def test_the_agent_follows_a_moved_root_and_reports_a_fixed_directory_that
     (agent,) = await start_agents([node], registry)
     await change(node, f'root = "{node.directory}/root"', f'root = "{node.directory}/moved"')
     await node.pull(image.name)
-
-    async def shared() -> bool:
-        found = await agent.probe(f"-/api/find?what={next(iter(image.layers()))}")
-        return bool(json.loads(found.removesuffix("200"))["holders"])
-
-    await eventually(shared, READY_TIMEOUT_S)
+    await all_see([agent], image.layers(), node.name)
     assert "store" not in (await doctor(node))[1]
 
     await agent.process.stop()

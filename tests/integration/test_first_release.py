@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mirror.cluster.keys import USE_GROUP, Use, UseWord
-from tests.integration.agents import ROUTER_PORT, Agent, all_met, eventually, observer, seen
+from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, eventually, observer
 from tests.lab import Lab
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lifecycle.versions import RELEASED, source
@@ -24,15 +24,13 @@ async def test_agents_of_the_first_release_and_of_today_get_images_from_each_oth
         await agent.configure_containerd()
     await all_met(agents)
 
-    async with observer(lab) as node:
-        for number, (one, other) in enumerate(((before, today), (today, before))):
-            image = await registry.publish(f"lib/app{number}:v1", [MEGABYTE, 9 * MEGABYTE])
-            await one.pull(image.name)
-            for digest in image.objects():
-                await seen(node, digest, {one.name}, 10)
-            registry.forget()
-            await other.pull(image.name)
-            assert [registry.requests_for(layer) for layer in image.layers()] == [0, 0], f"{one.name} has it"
+    for number, (one, other) in enumerate(((before, today), (today, before))):
+        image = await registry.publish(f"lib/app{number}:v1", [MEGABYTE, 9 * MEGABYTE])
+        await one.pull(image.name)
+        await all_see(agents, image.objects(), one.name)
+        registry.forget()
+        await other.pull(image.name)
+        assert [registry.requests_for(layer) for layer in image.layers()] == [0, 0], f"{one.name} has it"
 
 
 @pytest.mark.timeout(300)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.integration.agents import observer, seen, start_agents, tag_seen
+from tests.integration.agents import all_see_image, start_agents
 from tests.lab.fetch_containerd import version
 
 if TYPE_CHECKING:
@@ -36,10 +36,7 @@ async def test_layers_fetched_in_parallel_ranges_come_from_upstream_and_then_fro
 
     await nodes[0].pull(image.name)
     assert nodes[0].content() == image.objects()
-    async with observer(lab) as cluster:
-        for digest in image.objects():
-            await seen(cluster, digest, {"n1"}, 3)
-        await tag_seen(cluster, image.name, image.root.digest, 3)
+    await all_see_image(agents, image, "n1")
     assert sum(registry.bytes_sent(layer) for layer in image.layers()) < 1.05 * image.size(), "once for all ranges"
     await registry.stop()
     await nodes[1].pull(image.name)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from mirror.oci import Digest
-from tests.integration.agents import ROUTER_PORT, Agent, all_met, eventually, start_agents
+from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, eventually, start_agents
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.node import PullError
 from tests.lab.process import run
@@ -40,11 +38,6 @@ def copies(registry: Registry, image: Image) -> float:
     return sent / sum(image.layers().values())
 
 
-async def heard(agents: list[Agent], name: str, digest: Digest) -> bool:
-    """Whether these know that a node has it."""
-    return all([f'"{name}"' in await agent.probe(f"-/api/find?what={digest}") for agent in agents])
-
-
 async def pull_everywhere(nodes: list[Node], image: Image) -> None:
     await asyncio.gather(*(node.pull(image.name) for node in nodes))
     assert [image.objects() <= node.content() for node in nodes] == [True] * len(nodes)
@@ -65,8 +58,7 @@ async def test_agents_that_know_no_pieces_share_a_roll_out_with_those_that_do(la
     await slow_down(nodes)
     image = await registry.publish("lib/app:v1", [140 * MEGABYTE, 40 * MEGABYTE])
     await nodes[0].pull(image.name)
-    [layer] = [digest for digest, size in image.layers().items() if size > 100 * MEGABYTE]
-    await eventually(lambda: heard(agents, "n1", layer), 10)
+    await all_see(agents, image.objects(), "n1")
     await pull_everywhere(nodes, image)
     assert copies(registry, image) <= 1.05
     assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
@@ -79,7 +71,7 @@ async def test_the_command_shows_how_much_a_node_has_and_who_gives_it_pieces(lab
     await giver.pull(image.name)
     code = eager(tmp_path, 256 * 1024)
     agents = await start_agents([giver, taker], registry, extra=("--upload-rate", "1M"), code=code)
-    await eventually(lambda: heard(agents, giver.name, layer), 10)
+    await all_see(agents, [layer], giver.name)
 
     async def shown() -> bool:
         printed = await agents[0].command("herd", str(layer), "--registry", registry.name)
@@ -105,8 +97,7 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
     for node in keeping:
         await node.pull(image.name)
     [layer] = image.layers()
-    for node in keeping:
-        await eventually(partial(heard, agents, node.name, layer), 10)
+    await all_see(agents, image.objects(), "n1", "n2")
     registry.forget()
     free, updated, pulls = {node.name: asyncio.Lock() for node in nodes}, asyncio.Event(), 0
 
@@ -125,8 +116,7 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
             async with free[agent.node.name]:  # else its runtime would ask the registry, as it should
                 await agent.update(today)
                 await all_met(agents)
-            for node in keeping:  # before the next of them goes
-                await eventually(partial(heard, agents, node.name, layer), 30)
+            await all_see(agents, [layer], "n1", "n2", only=False)  # before the next of them goes
         await asyncio.sleep(UPDATED_S)
         updated.set()
 
@@ -150,7 +140,7 @@ async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab
     image = await registry.publish("lib/app:v1", [140 * MEGABYTE])
     await nodes[1].pull(image.name)
     [layer] = image.layers()
-    await eventually(lambda: heard(agents[:1], "n2", layer), 10)
+    await all_see(agents[:1], image.objects(), "n2")
     registry.forget()
     with pytest.raises(PullError):
         await nodes[0].pull(image.name)

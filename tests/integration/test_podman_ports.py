@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.agents import Agent, observer, seen, start_agents
+from tests.integration.agents import Agent, all_see, start_agents
 from tests.lab import Lab, Login, Node, PullError, Registry
 from tests.lab.node import Client
 from tests.lab.registry import Scheme
@@ -42,9 +42,7 @@ async def test_a_short_name_of_docker_hub_comes_by_tag_from_upstream_and_from_a_
 
     other = await hub.publish("library/redis:7", [9 * MEGABYTE])
     await one.pull(other.name)
-    async with observer(lab) as node:
-        for digest in other.objects():
-            await seen(node, digest, {"n1"}, 5)
+    await all_see(agents, other.objects(), "n1")
     hub.forget()
     await two.pull("redis:7" if via == "podman" else other.name, via)
     assert [hub.requests_for(layer) for layer in other.layers()] == [0], "from the peer"
@@ -67,9 +65,7 @@ async def test_a_private_image_comes_through_the_port_for_those_who_are_logged_i
     (one, two), agents = await led_to_the_port(lab, registry, rules)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     await one.pull(image.name, auth=ALICE)
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, {"n1"}, 5)
+    await all_see(agents, image.objects(), "n1")
     two.login_at = f"127.0.0.1:{PORT}"
     for auth in (None, ("alice", "wrong")):
         with pytest.raises(PullError):

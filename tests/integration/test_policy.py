@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from mirror.oci import OCI_MANIFEST, Digest
-from tests.integration.agents import Agent, eventually, observer, seen, start_agents
+from tests.integration.agents import Agent, all_see_image, eventually, start_agents
 from tests.lab import Image, Lab, Login, Node, PullError, Registry
 
 MEGABYTE = 1_000_000
@@ -27,13 +27,6 @@ TTL_S = 15
 def set_for(registry: Registry, rules: str) -> tuple[str, str]:
     """The flags that set rules for a registry."""
     return ("--registries", f"{registry.name}={registry.url},{rules}")
-
-
-async def held(lab: Lab, image: Image, *names: str) -> None:
-    """Wait until just these nodes are known to hold the image."""
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, set(names), 5)
 
 
 async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int, str]:
@@ -52,7 +45,7 @@ async def test_a_private_image_is_for_those_whom_the_registry_lets_in_wherever_i
     agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
     await one.pull(image.name, via="cri", auth=RIGHT)
     assert one.content() == image.objects()
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
 
     for node in (one, three):
         for digest in image.objects():
@@ -99,7 +92,7 @@ async def test_a_private_image_of_a_registry_with_passwords_is_asked_for_once_wi
     one, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
     await one.pull(image.name, via="cri", auth=RIGHT)
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri", auth=WRONG)
     refused = await agents[1].metric("skvaller_requests_total", face="client", status="4xx")
@@ -164,7 +157,7 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
     places += f" {registry.address}={registry.url},{rules}"
     agents = await start_agents(nodes, extra=("--registries", places))
     await nodes[0].pull(image.name, via="cri", auth=RIGHT)
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     (layer, size), *_ = image.layers().items()
     async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size)) as asked:
         await nodes[0].ctr("content", "fetch", "--hosts-dir", str(nodes[0].certs_d), "evil.test/x/y:v1")
@@ -191,7 +184,7 @@ async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_f
     one, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
     await one.pull(image.name, via="cri")
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     registry.forget()
     await two.pull(image.name, via="cri")
     assert two.content() == image.objects()
@@ -206,15 +199,16 @@ async def test_with_the_registry_away_a_protected_image_is_closed_to_strangers(l
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)
-    await start_agents(nodes[:2], registry, extra=set_for(registry, "authorize=upstream"))
+    agents = await start_agents(nodes[:2], registry, extra=set_for(registry, "authorize=upstream"))
     await one.pull(image.name, via="cri")
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     await registry.stop()
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri")
     seeds = ("--seeds", f"{one.address}:29993")
     rules = set_for(registry, "authorize=upstream,unreachable=open")
-    await start_agents_beside(three, registry, *seeds, *rules)
+    third = await start_agents_beside(three, registry, *seeds, *rules)
+    await all_see_image([*agents, third], image, "n1")
     await three.pull(image.name, via="cri")
     assert three.content() == image.objects()
 
@@ -246,7 +240,7 @@ async def test_a_push_is_seen_everywhere_within_the_ttl_and_at_once_after_an_inv
     one, two, three = nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry, extra=set_for(registry, f"tags=cluster,tag_ttl_s={TTL_S}"))
     await one.pull(old.name, via="cri")
-    await held(lab, old, "n1")
+    await all_see_image(agents, old, "n1")
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     assert new.root.digest != old.root.digest
     registry.forget()
@@ -269,12 +263,12 @@ async def test_a_push_is_seen_everywhere_within_the_ttl_and_at_once_after_an_inv
 async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster_stale(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     one, two, three = nodes = await lab.add_nodes(3)
-    await start_agents(nodes, registry)
+    agents = await start_agents(nodes, registry)
     old = await registry.publish("lib/app:v1", [MEGABYTE])
     await one.pull(old.name, via="cri")
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     await two.pull(new.name, via="cri")
-    await held(lab, new, "n2")
+    await all_see_image(agents, new, "n2")
     await asyncio.sleep(1)
     await one.ctr("images", "label", old.name, "looked=at")
     await asyncio.sleep(1)
@@ -290,7 +284,7 @@ async def test_what_is_filtered_or_switched_off_goes_past_the_mirror(lab: Lab) -
     one, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry)
     await one.pull(image.name, via="cri")
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     await agents[1].command("mirroring", "off")
     registry.forget()
     await two.pull(image.name, via="cri")
@@ -307,7 +301,7 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
     nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry)
     await nodes[0].pull(image.name, via="cri")
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
 
     async def all_are(state: int) -> bool:
         return [await agent.metric("skvaller_mirroring") for agent in agents if agent.process.running] == [state] * sum(
@@ -335,7 +329,7 @@ async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Pat
     file.write_text("")
     agents = await start_agents(nodes, registry, extra=("--config", str(file)))
     await one.pull(image.name, via="cri")
-    await held(lab, image, "n1")
+    await all_see_image(agents, image, "n1")
     registry.forget()
     pulling = asyncio.create_task(two.pull(image.name, via="cri"))
     for number in range(4):

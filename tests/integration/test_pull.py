@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
 import pytest
 
-from gossip import Node as GossipNode
 from mirror.oci import DOCKER_LIST, DOCKER_MANIFEST, manifest_media_type
 from tests.integration.agents import (
     CLIENT_PORT,
+    READY_TIMEOUT_S,
     ROOT,
     Agent,
     all_agree,
-    eventually,
-    observer,
-    seen,
+    all_see,
+    all_see_image,
+    all_see_tag,
     start_agents,
-    tag_seen,
 )
 from tests.lab import Image, Lab, Login, Node, PullError, Registry, require
 from tests.lab.images import HERE
@@ -27,7 +25,7 @@ from tests.lab.node import Client
 
 MEGABYTE = 1_000_000
 FRESH_S = 1.0
-"""The promise for the whole cluster, commit to visible; here with the observer in a process of its own."""
+"""The promise for the whole cluster, commit to visible."""
 ALICE = Login("alice", "correct horse")
 
 
@@ -37,24 +35,20 @@ class Cluster:
     registry: Registry
     nodes: list[Node]
     agents: list[Agent]
-    observer: GossipNode
 
-    async def holds(self, image: Image, *names: str, timeout_s: float = 3.0) -> None:
-        """Wait until every object of the image is held by just these nodes, and its tag known if there are any."""
-        for digest in image.objects():
-            await seen(self.observer, digest, set(names), timeout_s)
+    async def holds(self, image: Image, *names: str, within_s: float = READY_TIMEOUT_S) -> None:
+        """Wait until all agents know that just these nodes hold the image, and know its tag if any node does."""
+        await all_see(self.agents, image.objects(), *names, within_s=within_s)
         if names:
-            await tag_seen(self.observer, image.name, image.root.digest, timeout_s)
+            await all_see_tag(self.agents, image.name, image.root.digest, within_s)
         await all_agree(self.agents)
 
 
 @pytest.fixture
-async def cluster(lab: Lab) -> AsyncGenerator[Cluster]:
+async def cluster(lab: Lab) -> Cluster:
     registry = await lab.add_registry("registry.test")
     nodes = await lab.add_nodes(3)
-    agents = await start_agents(nodes, registry)
-    async with observer(lab) as node:
-        yield Cluster(lab, registry, nodes, agents, node)
+    return Cluster(lab, registry, nodes, await start_agents(nodes, registry))
 
 
 async def test_two_hundred_pulls_of_a_blob_on_one_node_are_one_request_to_the_registry(lab: Lab) -> None:
@@ -99,8 +93,7 @@ async def test_a_pull_by_digest_needs_no_registry_once_one_node_has_the_image(cl
     image = await cluster.registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, three = cluster.nodes
     await one.pull(image.pinned, via="cri")
-    for digest in image.objects():
-        await seen(cluster.observer, digest, {"n1"}, FRESH_S)
+    await all_see(cluster.agents, image.objects(), "n1")
     await cluster.registry.stop()
     await two.pull(image.pinned, via="ctr")
     await three.pull(image.pinned, via="cri")
@@ -117,9 +110,8 @@ async def test_an_image_in_dockers_format_comes_from_upstream_and_then_from_the_
     files = {digest: one.content_dir / "blobs" / digest.algorithm / digest.hex for digest in content}
     kinds = {manifest_media_type(file.read_bytes()): digest for digest, file in files.items()}
     assert kinds.keys() >= {DOCKER_LIST, DOCKER_MANIFEST}
-    for digest in content:
-        await seen(cluster.observer, digest, {"n1"}, 3)
-    await tag_seen(cluster.observer, name, kinds[DOCKER_LIST], 3)
+    await all_see(cluster.agents, content, "n1")
+    await all_see_tag(cluster.agents, name, kinds[DOCKER_LIST])
     await cluster.registry.stop()
     await two.pull(name, via="cri")
     assert two.content() == content
@@ -129,12 +121,12 @@ async def test_a_layer_is_named_within_a_second_and_forgotten_within_a_second(cl
     image = await cluster.registry.publish("lib/app:v1", [MEGABYTE])
     one, two, _ = cluster.nodes
     await one.pull(image.name)
-    await cluster.holds(image, "n1", timeout_s=FRESH_S)
+    await cluster.holds(image, "n1", within_s=FRESH_S)
     await two.pull(image.name)
-    await cluster.holds(image, "n1", "n2", timeout_s=FRESH_S)
+    await cluster.holds(image, "n1", "n2", within_s=FRESH_S)
     await one.remove(image.name)
     assert one.content() == set()
-    await cluster.holds(image, "n2", timeout_s=FRESH_S)
+    await cluster.holds(image, "n2", within_s=FRESH_S)
 
 
 async def test_pulls_go_on_when_an_agent_dies_and_when_one_hangs(cluster: Cluster) -> None:
@@ -155,7 +147,7 @@ async def test_pulls_go_on_when_an_agent_dies_and_when_one_hangs(cluster: Cluste
     await cluster.agents[0].process.kill()
     assert await three.pull(second.name) < 25
     assert three.content() == first.objects() | second.objects()
-    await cluster.holds(first, "n2", "n3", timeout_s=13)
+    await cluster.holds(first, "n2", "n3", within_s=13)
 
 
 async def test_a_node_without_its_agent_pulls_from_the_registry(cluster: Cluster) -> None:
@@ -170,7 +162,7 @@ async def test_an_agent_that_comes_back_is_known_for_what_it_has(cluster: Cluste
     await cluster.nodes[0].pull(image.name)
     await cluster.holds(image, "n1")
     await cluster.agents[0].process.stop()
-    await cluster.holds(image, timeout_s=FRESH_S)
+    await cluster.holds(image, within_s=FRESH_S)
     await cluster.agents[0].start()
     await cluster.holds(image, "n1")
     await cluster.registry.stop()
@@ -206,11 +198,7 @@ async def test_an_image_that_was_imported_is_shared_like_one_that_was_pulled(lab
     await registry.stop()
     agents = await start_agents([one, two], registry)
     await one.ctr("images", "import", str(archive))
-
-    async def known() -> bool:
-        return await agents[1].metric("skvaller_gossip_pairs") == len(image.objects()) + 2  # the tag and its origin
-
-    await eventually(known, 3)
+    await all_see_image(agents, image, "n1")
     await two.pull(image.name, via="cri")
     assert two.content() == image.objects()
 
@@ -249,9 +237,7 @@ async def test_a_private_image_comes_through_the_mirror_for_those_whom_the_regis
     assert await agents[0].metric("skvaller_content_bytes_total", face="client", source="upstream") > 10 * MEGABYTE
     for layer in image.layers():
         assert registry.requests_for(layer) == 1, "the credentials went along at the first request"
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, {"n1"}, 3)
+    await all_see_image(agents, image, "n1")
     for auth in (None, (ALICE.username, "wrong")):
         with pytest.raises(PullError):
             await three.pull(image.name, via="cri", auth=auth)
@@ -270,13 +256,11 @@ async def test_skopeo_and_podman_go_to_the_registry_for_what_the_mirror_has_only
     agents = await start_agents(nodes, registry)
     image = await registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     await nodes[0].pull(image.name)
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, {"n1"}, 3)
-        # As with discarded layers: the node has the manifest, but not what it names. And the agents cannot help.
-        for layer in image.layers():
-            await nodes[0].ctr("content", "rm", str(layer))
-            await seen(node, layer, set(), 3)
+    await all_see(agents, image.objects(), "n1")
+    # As with discarded layers: the node has the manifest, but not what it names. And the agents cannot help.
+    for layer in image.layers():
+        await nodes[0].ctr("content", "rm", str(layer))
+    await all_see(agents, image.layers())
     for agent in agents:
         await agent.process.stop()
     for agent in [

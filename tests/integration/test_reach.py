@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from mirror.oci import Digest
 from tests.benchmark.dead_ends import NEXT_TO_NOTHING, SLOW, limit, pull
-from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, ROUTER_PORT, Agent, all_met, eventually
+from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see, eventually
 from tests.lab import Lab, Node
 from tests.lab.process import run
 
@@ -67,8 +66,7 @@ async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab,
     for image in images:
         await pull(holder, MIRROR, registry, image)
     for image in images:
-        for digest in image.layers():
-            await eventually(lambda digest=digest: knows(agents[1], digest, holder), 20)
+        await all_see([agents[1]], image.layers(), holder.name)
     for node in (holder, taker):
         await drop(node, "!", "-s", lab.gateway, *lost)
     asked = []
@@ -77,10 +75,6 @@ async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab,
         asked.append(agents[1].process.log().count(f"peer {holder.name} cannot serve"))
     assert f"peer {holder.name} cannot be reached" in agents[1].process.log()
     assert asked[0] == asked[1] > 0
-
-
-async def knows(agent: Agent, digest: Digest, holder: Node) -> bool:
-    return f'"{holder.name}"' in await agent.probe(f"-/api/find?what={digest}")
 
 
 @pytest.mark.parametrize("port", [29991, 29992, 29993])

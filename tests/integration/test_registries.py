@@ -11,7 +11,7 @@ import shlex
 
 import pytest
 
-from tests.integration.agents import COMMAND, ROOT, Agent, observer, seen, start_agents, tag_seen
+from tests.integration.agents import COMMAND, ROOT, Agent, all_see_image, start_agents
 from tests.lab import Image, Lab, Login
 from tests.lab.images import HERE, build
 from tests.lab.node import Client
@@ -59,10 +59,7 @@ async def test_clients_get_images_on_the_first_node_and_the_second_also_without_
         images = [await publish(lab, registry, f"library/{name}") for name in ("second", "alone")]
         for image in images:
             await one.pull(image.name, auth=auth)
-            async with observer(lab) as member:
-                for digest in image.objects():
-                    await seen(member, digest, {"n1"}, 10)
-                await tag_seen(member, image.name, image.root.digest, 10)
+            await all_see_image(agents, image, "n1")
         registry.exchanges.clear()
         for client in CLIENTS:
             await two.pull(images[0].name, client, auth)

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from mirror.oci import OCI_MANIFEST, Digest
 from tests.benchmark.peer_tls import certificates
-from tests.integration.agents import COMMAND, ROOT, all_met, eventually
+from tests.integration.agents import COMMAND, ROOT, all_met, all_see, eventually
 from tests.integration.test_policy import ask
 from tests.integration.test_private_images import RULE, flags, start
 from tests.lab import Lab
@@ -65,12 +65,7 @@ async def test_a_private_layer_is_served_to_no_other_project_in_flight_or_during
             assert await status(node, f"bob/app/{blob}", BOB) == 404
         registry.goes_on.set()
         assert await pulling == 200
-
-        async def is_stored() -> bool:
-            url = f"http://127.0.0.1:29990/-/api/find?what={Digest.of(LAYER)}"
-            return bool(json.loads(await two.run("curl", "--silent", url))["holders"])
-
-        await eventually(is_stored, 20)
+        await all_see(agents, [Digest.of(LAYER)], one.name)
         assert await status(two, f"bob/app/{blob}", BOB) == 404
         assert await status(two, "alice/app/manifests/v1", ALICE) == 200
         registry.exchanges.clear()

@@ -15,7 +15,7 @@ import pytest
 
 from mirror.demo.image_builder import CONFIG, LAYER_TAR
 from mirror.oci import OCI_MANIFEST, Digest, Repository
-from tests.integration.agents import observer, seen, start_agents
+from tests.integration.agents import all_see, start_agents
 from tests.lab import PullError, olareg
 from tests.lab.fetch_containerd import version
 from tests.lab.images import HERE
@@ -86,9 +86,7 @@ async def test_what_a_containerd_takes_by_sha512_it_takes_through_the_mirror_too
     for node in (alone, one):
         await node.pull(image, via="ctr")
         assert node.content() == {digest, *blobs}
-    async with observer(lab) as cluster:
-        for each in one.content():
-            await seen(cluster, each, {"n1"}, 3)
+    await all_see(agents, one.content(), "n1")
     await two.pull(image, via="ctr")
     assert two.content() == {digest, *blobs}
     assert await agents[1].metric("skvaller_content_bytes_total", face="client", source="upstream") == 0

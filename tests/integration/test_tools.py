@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trustme
 
-from tests.integration.agents import PEER_PORT, observer, seen, start_agents
+from tests.integration.agents import PEER_PORT, all_see, all_see_image, start_agents
 from tests.lab import Lab
 
 MEGABYTE = 1_000_000
@@ -25,9 +25,7 @@ async def test_explain_names_every_object_its_holders_and_what_became_of_the_las
     assert {part["source"] for part in answer["parts"]} == {"upstream"}
 
     await nodes[0].pull(image.name)
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, {"n1"}, 3)
+    await all_see_image([one, two], image, "n1")
     answer = json.loads(await two.command("explain", "--json", image.name))
     assert answer["digest"] == str(image.root.digest)
     assert {part["digest"] for part in answer["parts"]} == set(map(str, image.objects()))
@@ -66,9 +64,7 @@ async def test_nodes_exchange_images_under_tls_and_nothing_in_the_clear(lab: Lab
     _, two = await start_agents(nodes, registry, extra=flags)
     image = await registry.publish("lib/app:v1", [MEGABYTE, 20 * MEGABYTE])
     await nodes[0].pull(image.name)
-    async with observer(lab) as node:
-        for digest in image.objects():
-            await seen(node, digest, {"n1"}, 3)
+    await all_see([two], image.objects(), "n1")
     await registry.stop()
     await nodes[1].pull(image.pinned)
     assert nodes[1].content() == image.objects()
