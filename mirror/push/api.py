@@ -29,6 +29,7 @@ from mirror.oci import (
     InvalidReferenceError,
     Repository,
     parse_reference,
+    parse_registry,
 )
 from mirror.push.catalog import Name
 from mirror.push.directory import NoSpaceError
@@ -198,7 +199,8 @@ class PushApi:
     def _repository(self, path: str, registry: str | None) -> Repository:
         first, _, rest = path.partition("/")
         registry, name = (registry, path) if registry else (first, rest)
-        if registry not in self._registries or not name:
+        # The second check is for an alias: index.docker.io becomes docker.io.
+        if not (name and registry in self._registries and parse_registry(registry) in self._registries):
             advice = f"begin the image's path with {REGISTRY}/, or add its registry to push_registries"
             raise PushError(403, "DENIED", f"the cluster does not accept pushes to {path[:255]}: {advice}")
         return Repository.parse(registry, name)
@@ -284,7 +286,7 @@ class PushApi:
             data += chunk
             if len(data) > MANIFEST_BYTES_MAX:
                 raise PushError(413, "MANIFEST_INVALID", f"a manifest may have at most {MANIFEST_BYTES_MAX} bytes")
-        record, holders = await self._names.push(name, bytes(data))
+        record, holders = await self._names.push(name, bytes(data), http.is_disconnected)
         assert record.digest is not None
         self._count("pushed")
         log.info("%s pushed %s (%s); it is on %s", _origin(http), name, record.digest, ", ".join(holders))

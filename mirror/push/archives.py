@@ -51,7 +51,7 @@ _DECOMPRESSORS: Final[dict[bytes, Callable[[IO[bytes]], Any]]] = {
     _GZIP: gzip.open,
     _ZSTD: zstd.open,
     b"\xfd7zXZ\0": lzma.open,
-    b"BZh9": bz2.open,
+    b"BZh": bz2.open,
 }
 _LAYER: Final = "application/vnd.oci.image.layer.v1.tar"
 _CUT: Final = "the archive is cut off; copy or save it again"

@@ -91,6 +91,8 @@ class RegistryClient:
 
     def _save(self, repository: Repository, digest: Digest, data: bytes, archive: ArchiveWriter) -> Manifest | None:
         """Write a manifest and all that it lists. Returns the image manifest for this machine, or else the first."""
+        if not digest.matches(data):
+            raise RegistryError(f"{digest} arrived incomplete or with wrong bytes; try again")
         manifest = Manifest.parse(data)
         if digest not in archive:
             archive.add_blob(digest, len(data), io.BytesIO(data))

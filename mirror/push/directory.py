@@ -136,7 +136,7 @@ class Directory:
 
     def begin(self, algorithm: str = "sha256") -> Upload:
         """Start a blob. It is hashed with `algorithm` on its way, and read again if its digest has another."""
-        return Upload(self, self._path / "uploads" / secrets.token_hex(16), algorithm)
+        return Upload(self, self._temporary(), algorithm)
 
     def reserve(self, size: int) -> None:
         """Count more bytes against the limit, or fewer if `size` is negative. Raises `NoSpaceError`."""
@@ -146,7 +146,7 @@ class Directory:
 
     def require(self, size: int) -> None:
         """Make sure that `size` more bytes fit. Raises `NoSpaceError`."""
-        if self.bytes + size > self.bytes_max:
+        if self.bytes + size > self.bytes_max or len(self.sizes) >= BLOBS_MAX:
             self._replaced.clear()
             recent = self._clock() + UPLOADED_S - UPLOADED_S_MIN
             self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > recent}
@@ -159,12 +159,20 @@ class Directory:
 
     def adopt(self, file: Path, digest: Digest, size: int) -> None:
         """Take a verified and synced upload, whose bytes are reserved. Raises `OSError`."""
-        if digest in self.sizes:
-            self.bytes -= size
-            self._unlink(file)
-        else:
-            file.replace(self._file(digest))
+        if digest in self.sizes:  # the old file may be damaged, so it is replaced
+            with suppress(OSError):  # with a second name, a thread frees its blocks and not the event loop
+                (old := self._temporary()).hardlink_to(self._file(digest))
+                self.discard(old)
+        file.replace(self._file(digest))
+        self.bytes -= self.sizes.get(digest, 0)
         self._add(digest, size)
+
+    def discard(self, file: Path, writing: asyncio.Future[None] | None = None) -> asyncio.Future[None]:
+        """Delete a temporary file in the background, once `writing` has ended."""
+        deleting = asyncio.ensure_future(_remove(file, writing))
+        self._deleting.add(deleting)
+        deleting.add_done_callback(self._deleting.discard)
+        return deleting
 
     def approve(self, manifests: Iterable[Digest]) -> None:
         """Serve these blobs as manifests from now on."""
@@ -213,15 +221,18 @@ class Directory:
     # Records.
 
     async def save(self, record: Record, objects: Iterable[Digest]) -> None:
-        """Write a record, whose objects are here and pinned, unless a newer one is here. Raises `NoSpaceError`."""
-        sizes = {digest: self.sizes.get(digest, -1) for digest in objects}
+        """Write a record, whose objects are here and pinned, unless a newer one is here.
+
+        Raises `NoSpaceError`, and `NotFoundError` if an object was found damaged in the meantime.
+        """
         async with self._writing:
+            sizes = self._sizes_of(objects)
             known = self.records.get(record.name)
             if known is None or known.order <= record.order:
                 with _disk_errors():
                     await in_thread(self._write, record, sizes, sizes.keys() & self.manifests)
                 self._forget(record.name, REPLACED_S if sizes else 0)
-                self._remember(record, tuple(sizes))
+                self._remember(record, tuple(self._sizes_of(sizes)))  # one may have gone during the write
         self.sweep()
 
     async def drop(self, record: Record, *, replaced: bool) -> None:
@@ -236,6 +247,12 @@ class Directory:
     def has_objects(self, name: Name) -> bool:
         """Whether blobs are kept for the record of a name."""
         return bool(self._objects.get(name))
+
+    def _sizes_of(self, objects: Iterable[Digest]) -> dict[Digest, int]:
+        try:
+            return {digest: self.sizes[digest] for digest in objects}
+        except KeyError as error:
+            raise NotFoundError(f"{error.args[0]} was damaged on this node; push it again") from None
 
     def _remember(self, record: Record, objects: tuple[Digest, ...]) -> None:
         self.records[record.name], self._objects[record.name] = record, objects
@@ -263,12 +280,10 @@ class Directory:
         for kind in Kind:
             self._changed(digest, kind, False)
         with suppress(OSError):  # renamed first, because the same blob may be pushed again while a thread deletes it
-            self._unlink(self._file(digest).replace(self._path / "uploads" / secrets.token_hex(16)))
+            self.discard(self._file(digest).replace(self._temporary()))
 
-    def _unlink(self, file: Path) -> None:
-        deleting = asyncio.ensure_future(_remove(file))
-        self._deleting.add(deleting)
-        deleting.add_done_callback(self._deleting.discard)
+    def _temporary(self) -> Path:
+        return self._path / "uploads" / secrets.token_hex(16)
 
     @contextmanager
     def _reading(self, digest: Digest) -> Iterator[None]:
@@ -363,13 +378,11 @@ class Upload:
         self._ended = True
 
     async def abort(self) -> None:
-        """Delete what was written."""
+        """Delete what was written, even if the caller is cancelled meanwhile."""
         if not self._ended:
             self._ended = True
             self._directory.reserve(-self.size)
-            with suppress(NoSpaceError):
-                await self._written()
-            await _remove(self._file)
+            await asyncio.shield(self._directory.discard(self._file, self._writing))
 
     async def _start(self, batch: list[bytes], size: int) -> None:
         await self._written()
@@ -393,9 +406,8 @@ class Upload:
             os.posix_fadvise(file.fileno(), start, 0, os.POSIX_FADV_DONTNEED)
 
     def _finish(self, algorithm: str) -> Digest:
-        with self._file.open("a+b") as file:
+        with self._file.open("rb") as file:  # it must not create the file again after an `abort`
             os.fsync(file.fileno())
-            file.seek(0)
             hashed = self._hash if self._hash.name == algorithm else hashlib.file_digest(file, algorithm)
         return Digest(algorithm, hashed.hexdigest())
 
@@ -409,8 +421,11 @@ def _disk_errors() -> Iterator[None]:
         raise NoSpaceError(f"push_dir cannot be written: {in_words(error, with_file=False)}") from error
 
 
-async def _remove(file: Path) -> None:
+async def _remove(file: Path, writing: asyncio.Future[None] | None) -> None:
     """Delete a file in a thread. What cannot be deleted now is deleted at the next start."""
+    if writing is not None:
+        with suppress(OSError):
+            await writing
     with suppress(OSError):
         await in_thread(file.unlink, missing_ok=True)
 

@@ -13,6 +13,8 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
+import orjson
+
 from mirror.oci import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
@@ -61,9 +63,12 @@ class Manifest:
                 raise ValueError("it is not an OCI or Docker (schema 2) manifest or index")
             _check_names(document)
             subject = _part(Kind.MANIFEST, document["subject"]).digest if document.get("subject") else None
-            return cls(media_type, _parts(document, is_index=media_type in _INDEXES), subject, document)
-        except (ValueError, RecursionError) as error:
+            manifest = cls(media_type, _parts(document, is_index=media_type in _INDEXES), subject, document)
+            if subject is not None:  # one entry that cannot be encoded would break the list of all referrers
+                orjson.dumps({"manifests": [manifest.as_referrer(subject, len(data))]})
+        except (ValueError, RecursionError, orjson.JSONEncodeError) as error:
             raise InvalidManifestError(f"the manifest is invalid: {error}") from error
+        return manifest
 
     def as_referrer(self, digest: Digest, size: int) -> dict[str, Any]:
         """Its entry in the list of a subject's referrers (distribution-spec 1.1, "Listing Referrers")."""

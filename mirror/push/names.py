@@ -11,7 +11,7 @@ from mirror.push.directory import NoSpaceError
 from mirror.push.manifests import InvalidManifestError, Manifest
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable
 
     from mirror.push.directory import Directory
     from mirror.push.replicator import Replicator
@@ -34,8 +34,10 @@ class Names:
         self._expiry_s = expiry_s
         self._protects = protects
 
-    async def push(self, name: Name, data: bytes) -> tuple[Record, list[str]]:
-        """Make a name mean a manifest. Returns its record and the nodes that have it.
+    async def push(
+        self, name: Name, data: bytes, is_abandoned: Callable[[], Awaitable[bool]] | None = None
+    ) -> tuple[Record, list[str]]:
+        """Make a name mean a manifest, unless the client has left by then. Returns its record and its holders.
 
         Raises `InvalidManifestError`, `InvalidReferenceError`, and `SourceError`: `NotFoundError` if the manifest
         lists something that was not pushed.
@@ -60,7 +62,7 @@ class Names:
             now = int(self._replicator.now())
             expires_at = now + self._expiry_s if self._expiry_s else 0
             record = Record(name, digest, sum(sizes.values()), manifest.subject, now, expires_at)
-            holders = await self._replicator.commit(record, sizes)
+            holders = await self._replicator.commit(record, sizes, is_abandoned)
         await self._absorb(name, manifest)
         return record, holders
 
@@ -71,7 +73,7 @@ class Names:
         images = catalog.images(now, name.repository)
         names = [each.name for each in images if name.reference in {each.name.reference, each.digest}]
         for each in names:
-            await self._replicator.commit(Record(each, None, pushed_at=int(now)))
+            await self._replicator.remove(each, only=name.reference if isinstance(name.reference, Digest) else None)
         if isinstance(name.reference, Digest):
             if not names and self._is_used(name.reference):
                 raise InUseError(f"{name} is part of another image; remove that image")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import aclosing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.cluster.keys import PUSH_GROUP, fact_key, tag_group
@@ -21,7 +21,7 @@ from mirror.push.manifests import InvalidManifestError, Manifest
 from mirror.push.placement import Placement
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 
     from gossip import Node
     from mirror.cluster.tags import ClusterTags
@@ -36,6 +36,8 @@ SOURCES_MAX: Final = 3
 """How many holders are tried for a blob that breaks off or has wrong bytes."""
 OBJECTS_MAX: Final = 4096
 """Manifests and blobs of one image, for all of its platforms."""
+_UNCHANGED: Final = "nothing was changed"
+_CHANGED: Final = "the name has changed, but only this node is known to have it"
 
 log = logging.getLogger(__name__)
 
@@ -197,37 +199,57 @@ class Replicator:
         self._directory.approve(manifests)
         return sizes
 
-    async def commit(self, offer: Record, objects: Collection[Digest] = ()) -> list[str]:
-        """Push or remove a name, whose objects are here and pinned. Returns the nodes that have the record.
+    async def commit(
+        self, offer: Record, objects: Collection[Digest], is_abandoned: Callable[[], Awaitable[bool]] | None
+    ) -> list[str]:
+        """Push an image, whose objects are here and pinned. Returns the nodes that have the record.
 
-        Raises `UnconfirmedError` and `NoSpaceError`.
+        Raises `UnconfirmedError`, and what `Directory.save` raises.
         """
-        await self.joined.wait()
-        if self._leaving:
-            raise UnconfirmedError("this node is shutting down; push to another one")
-        with self._offering(offer):
-            await self._confirmation(offer, "nothing was changed")
-            # A ready node has told us all that it holds, so this version beats the name's last confirmed push.
-            record = await self.record(offer, objects)
-            holders = await self._confirmation(record, "the name has changed, but only this node is known to have it")
-        if record.digest is None:  # the client expects that the image's blobs are gone too
-            deadline = _monotonic() + self._timing.removal_s
-            while _monotonic() < deadline and self.placement().is_stale_anywhere(record.name):  # noqa: ASYNC110
-                await asyncio.sleep(self._timing.poll_s / 2)
-        return holders
+        async with self._offering(offer):
+            # The version is chosen only now, so it would beat whatever the client pushed after it gave up.
+            if is_abandoned is not None and await is_abandoned():
+                raise UnconfirmedError(f"the client did not wait for a second copy; {_UNCHANGED}")
+            return await self._confirmation(await self.record(offer, objects), _CHANGED)
+
+    async def remove(self, name: Name, only: Digest | None) -> None:
+        """Remove a name, unless it means another image than `only`. Raises `UnconfirmedError` and `NoSpaceError`."""
+        offer = Record(name, None, pushed_at=int(self.now()))
+        async with self._offering(offer):
+            if only is None:
+                record = await self.record(offer)
+            elif (known := self.catalog.find(name, self.now())) is not None and known.digest == only:
+                # This version beats that record and no later push, not even one that this node has not heard of.
+                record = await self._save(replace(offer, version=known.version + 1), ())
+            else:
+                return
+            await self._confirmation(record, _CHANGED)
+        deadline = _monotonic() + self._timing.removal_s  # the client expects that the image's blobs are gone too
+        while _monotonic() < deadline and self.placement().is_stale_anywhere(name):  # noqa: ASYNC110
+            await asyncio.sleep(self._timing.poll_s / 2)
 
     async def record(self, offer: Record, objects: Collection[Digest] = ()) -> Record:
-        """Give a name a new meaning without waiting for other nodes. Raises `NoSpaceError`."""
-        record = self.catalog.stamp(offer, self.now(), self.last_push_ms(offer.name))
+        """Give a name a new meaning without waiting for other nodes. Raises what `Directory.save` raises."""
+        return await self._save(self.catalog.stamp(offer, self.now(), self.last_push_ms(offer.name)), objects)
+
+    async def _save(self, record: Record, objects: Collection[Digest]) -> Record:
         await self._directory.save(record, objects)
         self.publish()
         return record
 
-    @contextmanager
-    def _offering(self, offer: Record) -> Iterator[None]:
+    @asynccontextmanager
+    async def _offering(self, offer: Record) -> AsyncIterator[None]:
+        """Gossip an offer until the context ends. The context begins when a second node is ready.
+
+        A ready node has reported all that it holds, so by then this node knows the name's last confirmed push.
+        """
+        await self.joined.wait()
+        if self._leaving:
+            raise UnconfirmedError("this node is shutting down; push to another one")
         self._offers.append(offer)
         self.publish()
         try:
+            await self._confirmation(offer, _UNCHANGED)
             yield
         finally:
             self._offers.remove(offer)
@@ -371,15 +393,14 @@ class Replicator:
         tried.append(content.holder)
         upload = self._directory.begin(request.digest.algorithm)
         try:
-            self._directory.require(content.descriptor.size or 0)
-            async with aclosing(read_chunks(content.body)) as chunks:
+            async with aclosing(content.body), aclosing(read_chunks(content.body)) as chunks:
+                self._directory.require(content.descriptor.size or 0)
                 await upload.append(chunks)
             await upload.commit(request.digest)
         except CorruptError as error:
             log.warning("%s has a damaged copy of a pushed blob: %s", content.holder, error)
             raise
         finally:
-            await content.body.aclose()
             await upload.abort()
 
     def _zones(self) -> dict[str, str]:

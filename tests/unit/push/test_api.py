@@ -214,6 +214,29 @@ async def test_a_full_node_refuses_and_drops_no_image_but_frees_replaced_layers(
         assert (await agent.push("v3", LAYER + b"third")).status == 201
 
 
+async def test_a_node_with_too_many_blobs_frees_replaced_ones(agent, monkeypatch):
+    monkeypatch.setattr(directory, "BLOBS_MAX", 6)
+    for number in range(4):
+        assert (await agent.push("v1", bytes(number + 1))).status == 201
+
+
+async def test_an_alias_of_a_registry_that_takes_no_pushes_is_refused(tmp_path, registry):
+    async with agents(tmp_path, registries=f"docker.io={registry.location}", push_registries="*.docker.io") as (agent,):
+        assert (await agent.push("v1", LAYER, repository="/v2/index.docker.io/library/app")).status == 403
+
+
+@pytest.mark.parametrize("value", ["\ud800", 2**64], ids=["surrogate", "number"])
+async def test_one_referrer_cannot_break_the_list_of_its_subject(agent, value):
+    await agent.push("v1", LAYER)
+    subject = descriptor(manifest(LAYER))
+    answer = await agent.send("PUT", f"{APP}/manifests/bad", manifest(subject=subject, annotations={"a": value}))
+    await agent.send("PUT", f"{APP}/manifests/good", manifest(subject=subject, annotations={"a": "é"}))
+    listing = await agent.send("GET", f"{APP}/referrers/{subject['digest']}")
+    assert listing.status == 200
+    assert [each["annotations"] for each in json.loads(listing.body)["manifests"]] == [{"a": "é"}]
+    assert answer.error.startswith("MANIFEST_INVALID")
+
+
 async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, monkeypatch):
     monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.5)
 

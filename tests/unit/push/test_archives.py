@@ -17,8 +17,9 @@ import pytest
 
 from mirror.commands.push import cluster_name
 from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest
-from mirror.push.archives import ArchiveError, read_archive, zstd
+from mirror.push.archives import ArchiveError, ArchiveWriter, read_archive, zstd
 from mirror.push.catalog import Name, Record, Report, State
+from mirror.push.client import RegistryClient, RegistryError
 from mirror.push.manifests import InvalidManifestError, Manifest
 from mirror.settings.settings import Settings
 from tests.unit.push.agents import APP, agents, descriptor, manifest
@@ -68,7 +69,11 @@ def read(data: bytes):
 TWO = layout({"docker.io/library/app:dev": manifest(BASE, TOP), "quay.io/team/db:1": manifest(BASE)}, BASE, TOP)
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress, lzma.compress, bz2.compress])
+def fast_bzip2(data):
+    return bz2.compress(data, 1)
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress, lzma.compress, bz2.compress, fast_bzip2])
 def test_an_archive_of_several_images_is_read_however_it_is_compressed(compress):
     (first, first_blobs), (second, second_blobs) = read(compress(tar(TWO)))
     assert (first.names, first.root) == (["docker.io/library/app:dev"], Digest.of(manifest(BASE, TOP)))
@@ -246,6 +251,14 @@ async def test_load_says_what_to_do(tmp_path, capsys, monkeypatch):
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(gzip.compress(old_format()))))
         assert await agent.command("load") == 0
         assert json.loads((await agent.send("GET", f"{APP}/tags/list")).body)["tags"] == ["dev", "latest", "v1"]
+
+
+def test_saving_a_manifest_that_arrives_cut_off_says_so(monkeypatch):
+    response = io.BytesIO(manifest(BASE)[:-10])
+    response.headers = {"Docker-Content-Digest": str(Digest.of(manifest(BASE)))}
+    monkeypatch.setattr(RegistryClient, "_send", lambda *_: response)
+    with pytest.raises(RegistryError, match="try again"):
+        RegistryClient("").save(cluster_name("app", ["skvaller.internal"]), ArchiveWriter(io.BytesIO()))
 
 
 async def test_push_is_off_by_default(tmp_path, capsys):
