@@ -19,6 +19,7 @@ from mirror.live_settings import LiveSettings
 from mirror.observability.metrics import Metrics
 from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest
 from mirror.peers.quarantine import Quarantine
+from mirror.push.replicator import Replicator
 from mirror.push.token import PushTokens
 from mirror.settings.settings import Settings, load
 
@@ -44,6 +45,7 @@ class Agent:
     metrics: Metrics
     token: str
     session: aiohttp.ClientSession
+    replicator: Replicator | None
 
     @property
     def url(self) -> str:
@@ -128,19 +130,19 @@ async def agents(directory: Path, count: int = 1, file: Path | None = None, **fl
             return all(each.metric("gossip_members_normal") == count - 1 for each in started)
 
         await until(met)
-        await until(lambda: all(each.metric("gossip_pairs") >= count * each.settings.push for each in started))
+        await until(lambda: all(len(each.replicator.catalog.accepting) == count for each in started if each.replicator))
         yield started
 
 
 async def _start(stack: AsyncExitStack, settings: Settings, session: aiohttp.ClientSession) -> Agent:
-    metrics, later, store = Metrics(), [], app.create_store(settings)
+    metrics, later, leaving, store = Metrics(), [], [], app.create_store(settings)
     node, secret, *_ = app.create_node(settings)
     metrics.collect_from(node)
     cluster, live = Cluster(node), LiveSettings(settings, lambda: settings, None, metrics.live())
     quarantine = Quarantine(asyncio.get_running_loop().time, lambda: None, metrics.quarantine())
     parts = {"store": store, "node": node, "cluster": cluster, "quarantine": quarantine, "secret": secret}
     servers = await app.create_servers(
-        stack, live, settings, metrics, stopping=lambda: False, later=later, before_leaving=[], **parts
+        stack, live, settings, metrics, stopping=lambda: False, later=later, before_leaving=leaving, **parts
     )
     await stack.enter_async_context(node)
     for server in servers:
@@ -156,4 +158,5 @@ async def _start(stack: AsyncExitStack, settings: Settings, session: aiohttp.Cli
             assert not isinstance(result, Exception), repr(result)
 
     stack.push_async_callback(stop)
-    return Agent(settings, metrics, PushTokens(secret).current, session)
+    replicator = leaving[0].__self__._replicator if settings.push else None
+    return Agent(settings, metrics, PushTokens(secret).current, session, replicator)

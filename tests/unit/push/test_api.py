@@ -238,10 +238,22 @@ async def test_one_referrer_cannot_break_the_list_of_its_subject(agent, value):
 
 
 async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, monkeypatch):
-    monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.5)
+    monkeypatch.setattr(directory, "WRITE_BYTES", 1000)
+    connections, set_deadline = [], request_limits.LimitedProtocol._set_deadline
+
+    def remember(connection):
+        connections.append(connection)
+        set_deadline(connection)
+
+    monkeypatch.setattr(request_limits.LimitedProtocol, "_set_deadline", remember)
 
     async def slowly():
-        for _ in range(10):
+        yield LAYER
+        await until(lambda: agent.files("uploads"))  # the head has arrived, so only the body meets the short limit
+        monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.05)
+        connections[-1]._clear_deadline()
+        connections[-1]._set_deadline()
+        for _ in range(9):
             yield LAYER
             await asyncio.sleep(0.1)
 
@@ -251,15 +263,16 @@ async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, mon
 @pytest.mark.parametrize("end", ["wrong digest", "cut", "silent", "abandoned", "no manifest"])
 async def test_a_broken_upload_leaves_nothing(tmp_path, monkeypatch, end):
     monkeypatch.setattr(directory, "WRITE_BYTES", 1000)
-    if end in {"silent", "abandoned"}:
-        monkeypatch.setattr(api, "SILENCE_S_MAX" if end == "silent" else "ABANDONED_S", 0.5)
-        monkeypatch.setattr(service, "UPLOADS_CHECK_S", 0.05)
+    monkeypatch.setattr(service, "UPLOADS_CHECK_S", 0.05)
+    if end == "silent":
+        monkeypatch.setattr(api, "SILENCE_S_MAX", 0.5)
     async with agents(tmp_path) as (agent,):
         location = (await agent.send("POST", f"{APP}/blobs/uploads/")).headers["Location"]
         if end == "wrong digest":
             assert "DIGEST_INVALID" in (await agent.send("PUT", f"{location}?digest={Digest.of(b'')}", LAYER)).error
         elif end == "abandoned":
             assert (await agent.send("PATCH", location, LAYER)).headers["Range"] == f"0-{len(LAYER) - 1}"
+            monkeypatch.setattr(api, "ABANDONED_S", 0.5)
         elif end == "no manifest":
             monkeypatch.setattr(directory, "UPLOADED_S", 0)
             assert (await agent.send("PUT", f"{location}?digest={Digest.of(LAYER)}", LAYER)).status == 201
@@ -267,7 +280,7 @@ async def test_a_broken_upload_leaves_nothing(tmp_path, monkeypatch, end):
         else:
             reader, writer = await asyncio.open_connection("127.0.0.1", agent.settings.client_port)
             head = f"PATCH {location} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {agent.token}\r\n"
-            writer.write(f"{head}Content-Length: 9999999\r\n\r\n".encode() + LAYER)
+            writer.write(f"{head}Content-Length: 9999999\r\n\r\n".encode() + LAYER[:2000])
             if end == "silent":
                 assert b" 408 " in await reader.readline()
             else:
