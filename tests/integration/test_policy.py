@@ -12,8 +12,17 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from mirror.access.policy import TAG_MOMENT_S
 from mirror.oci import OCI_MANIFEST, Digest
-from tests.integration.agents import Agent, all_see_image, eventually, start_agents
+from tests.integration.agents import (
+    READY_TIMEOUT_S,
+    Agent,
+    all_agree,
+    all_see_image,
+    all_see_tag,
+    eventually,
+    start_agents,
+)
 from tests.lab import Image, Lab, Login, Node, PullError, Registry
 
 MEGABYTE = 1_000_000
@@ -250,13 +259,14 @@ async def test_a_push_is_seen_everywhere_within_the_ttl_and_at_once_after_an_inv
     await three.pull(new.name, via="cri")
     assert three.content() == new.objects()
     assert sum(each.path.endswith("/v1") for each in registry.exchanges) == 1, "one question, and all know"
+    await all_see_tag(agents, new.name, new.root.digest)
     assert [await means(node, new) for node in nodes] == [new.root.digest] * 3
     assert sum(each.path.endswith("/v1") for each in registry.exchanges) == 1
 
     newest = await registry.publish("lib/app:v1", [3 * MEGABYTE])
     assert await means(two, newest) == new.root.digest
     assert "registry.test/lib/app:v1" in await agents[0].command("invalidate", "registry.test/lib/app:v1")
-    await asyncio.sleep(1)
+    await all_agree(agents)
     assert [await means(node, newest) for node in nodes] == [newest.root.digest] * 3
 
 
@@ -266,6 +276,7 @@ async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster
     agents = await start_agents(nodes, registry)
     old = await registry.publish("lib/app:v1", [MEGABYTE])
     await one.pull(old.name, via="cri")
+    await asyncio.sleep(TAG_MOMENT_S)  # until then, the next node would get the same answer
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     await two.pull(new.name, via="cri")
     await all_see_image(agents, new, "n2")
@@ -309,16 +320,16 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
         )
 
     await agents[0].command("mirroring", "off", "--everywhere")
-    await eventually(lambda: all_are(0), 5)
+    await eventually(lambda: all_are(0), READY_TIMEOUT_S)
     assert (await ask(nodes[1], f"lib/app/manifests/{image.root.digest}", registry.name))[0] == 404
     await asyncio.sleep(11)  # by now the others have taken it up
     await agents[0].process.stop()
     await asyncio.sleep(1)
     assert await all_are(0)
     await agents[0].start()
-    await eventually(lambda: all_are(0), 5)
+    await eventually(lambda: all_are(0), READY_TIMEOUT_S)
     await agents[2].command("mirroring", "on", "--everywhere")
-    await eventually(lambda: all_are(1), 5)
+    await eventually(lambda: all_are(1), READY_TIMEOUT_S)
 
 
 async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Path) -> None:
