@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.integration.agents import ROUTER_PORT, eventually
+from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROUTER_PORT, eventually
 from tests.lab import Lab, Registry
 from tests.lab.booted import Booted, booted
 from tests.lab.process import CommandError
@@ -89,6 +89,9 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
 
         image = await registry.publish("lib/app:v1", [MEGABYTE, 5 * MEGABYTE])
         await first.node.pull(image.name)
+        for digest in image.objects():
+            find = f"curl --silent 'http://127.0.0.1:{CLIENT_PORT}/-/api/find?what={digest}'"
+            await eventually(partial(works, second, f"{find} | grep '\"{first.node.name}\"'"), READY_TIMEOUT_S)
         sent = registry.bytes_sent()
         await second.node.pull(image.name)
         assert registry.bytes_sent() - sent < MEGABYTE / 10
@@ -101,6 +104,8 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
         await eventually(partial(works, second, pull), 20)
 
         for machine in (first, second):
+            # The agent writes this file at a time of its own, which must not be between two lists of files.
+            await eventually(partial(works, machine, "test -e /var/lib/skvaller/epoch.met"), READY_TIMEOUT_S)
             await machine.run("systemd-analyze verify /etc/systemd/system/skvaller*.service")
             installed = await files(machine)
             again = await machine.run(f"{SKVALLER} install --restart-containerd")

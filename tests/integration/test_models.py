@@ -10,7 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, eventually, start_agents
+from tests.integration.agents import (
+    COMMAND,
+    READY_TIMEOUT_S,
+    ROOT,
+    ROUTER_PORT,
+    Agent,
+    all_met,
+    all_see,
+    eventually,
+    start_agents,
+)
 from tests.lab import Lab, Login, Node, Registry
 from tests.lab.cache import cached, conda_install, go_install, installed
 from tests.lab.process import CommandError
@@ -101,7 +111,7 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
         layers = explained.partition("\nlayer ")[2]
         return f"held by {nodes[0].name}" in layers and "upstream" not in layers
 
-    await eventually(known, 10)
+    await eventually(known, READY_TIMEOUT_S)
     assert registry.bytes_sent() < 1.1 * WEIGHTS
     await registry.stop()
     await typed(nodes[1], two, *fetching(commands))
@@ -112,7 +122,7 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
 async def test_machines_that_run_containers_share_a_model_that_containerd_fetched(lab: Lab, program: str) -> None:
     registry = await lab.add_registry("registry.corp")
     nodes = await lab.add_nodes(2)
-    await start_agents(nodes, registry, extra=("--registry-ports", f"{registry.name}={PORT}"))
+    agents = await start_agents(nodes, registry, extra=("--registry-ports", f"{registry.name}={PORT}"))
     commands = pages_commands(program)
     (fetch,) = pages_commands("ctr")
     weights = os.urandom(WEIGHTS)
@@ -126,6 +136,7 @@ async def test_machines_that_run_containers_share_a_model_that_containerd_fetche
         )
         await typed(node, node.directory / "pulled", words, *fetching(commands))
         assert (node.directory / "pulled" / "model.safetensors").read_bytes() == weights
+        await all_see(agents, node.content(), node.name, only=False)
     assert registry.bytes_sent() < 1.1 * WEIGHTS
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.integration.agents import Agent, eventually, start_agents
+from tests.integration.agents import Agent, all_see_image, eventually, start_agents
 from tests.lab import Lab
 
 MEGABYTE = 1_000_000
@@ -29,6 +29,7 @@ async def test_a_node_without_images_tells_those_of_the_others_and_what_was_save
         return bool(rows) and rows[0]["nodes"] == on and rows[0]["size"] is not None
 
     await eventually(lambda: listed(1), 20)
+    await all_see_image(agents, image, "n1")
     await nodes[1].pull(image.name, via="cri")
     await eventually(lambda: listed(2), 20)
     (row,) = (await ask(agents[2], "images"))["images"]

@@ -13,7 +13,17 @@ from mirror.prefetch.rollout import TOO_OLD
 from mirror.prefetch.runtime_puller import IMAGE_LABEL
 from mirror.prefetch.staging import STAGED_LEASE
 from mirror.stores.containerd import client, cri
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, eventually, start_agents
+from tests.integration.agents import (
+    COMMAND,
+    ROOT,
+    ROUTER_PORT,
+    Agent,
+    all_met,
+    all_see,
+    all_see_image,
+    eventually,
+    start_agents,
+)
 from tests.lab import Login
 from tests.lab.images import HERE
 from tests.lab.pods import PAUSE, create_container, pod, publish_pause
@@ -265,7 +275,8 @@ async def test_a_prefetched_image_starts_without_a_pull_and_while_the_registry_i
     image = await registry.publish("lib/app:v1", [1_000_000])
     agents = await start_agents(nodes, registry)
     assert await reasons(agents[0], image.name, f"registry.test/{PAUSE}") == ""
-    await asyncio.sleep(1)  # what the nodes tell each other
+    await all_see(agents, nodes[0].content(), "n1")
+    await all_see_image(agents, image, "n1")
     await registry.stop()
     assert await reasons(agents[1], image.name, f"registry.test/{PAUSE}") == ""
     async with pod(nodes[1], "one") as one:

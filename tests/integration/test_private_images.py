@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from mirror.oci import Digest
-from tests.integration.agents import Agent, all_met, eventually
+from tests.integration.agents import Agent, all_met, all_see, eventually
 from tests.integration.test_policy import ask, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lifecycle.versions import RELEASED, source
@@ -118,6 +118,7 @@ async def test_a_private_image_is_shared_although_containerd_leaves_its_registry
     for node, agent in zip(nodes, agents, strict=True):
         await agent.configure_containerd()
         await pull(node, "containerd", image)
+        await all_see(agents, image.layers(), node.name, only=False)
         assert await got(node, image, registry.name) == set()
     for layer in image.layers():
         assert registry.bytes_sent(layer) < 2 * LAYER_BYTES, "the second node had it from the first"
