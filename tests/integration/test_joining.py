@@ -89,7 +89,7 @@ async def test_an_agent_that_restarts_while_its_only_seed_is_down_finds_whom_it_
     for agent in agents:
         await agent.start()
     await all_met(agents)
-    seed, restarted, other = agents
+    seed, other, restarted = agents  # the last to start knows both others when it first notes any
 
     async def remembered() -> bool:
         met = restarted.node.directory / "epoch.met"
