@@ -145,7 +145,7 @@ def is_running(pid: int) -> bool:
     """Whether there is such a process, other than one that waits to be reaped."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return False
 
 
@@ -172,8 +172,9 @@ async def test_two_labs_live_side_by_side_and_leave_nothing_behind(lab: Lab) -> 
     async with Lab.open() as other:
         assert lab.gateway != other.gateway
         (node,) = await other.add_nodes(1)
-        namespace = node.namespace
-        assert namespace in await run("ip", "netns", "list")
+        listed = Path("/run/netns", node.namespace)
+        assert listed.exists()
         directory = node.directory
-    assert namespace not in await run("ip", "netns", "list")
+    # No command runs here: another run could take the free names meanwhile.
+    assert not listed.exists()
     assert not directory.exists()
