@@ -87,11 +87,11 @@ class ImagesInUse:
         events.add_done_callback(lambda _: changed.set())
         try:
             while not events.done():
-                changed.clear()
                 await look()
                 await asyncio.sleep(LOOK_S_MIN)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(changed.wait(), LOOK_S_MAX)
+                    changed.clear()  # before the pause: an event during it is too recent for this look
                     await asyncio.sleep(SETTLE_S)
         finally:
             events.cancel()
