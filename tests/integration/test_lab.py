@@ -6,7 +6,6 @@ import asyncio
 import json
 import signal
 import sys
-from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import get_args
 
@@ -15,6 +14,7 @@ import pytest
 from mirror.demo.image_builder import build_image
 from tests.lab import Lab, Login, PullError, require
 from tests.lab.images import HERE
+from tests.lab.network import RUNS_MAX
 from tests.lab.node import Client
 from tests.lab.process import run
 
@@ -114,11 +114,12 @@ async def test_nodes_have_addresses_of_their_own_and_reach_each_other(lab: Lab) 
 
 
 async def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_cleans_up(lab: Lab) -> None:
-    script = """if True:
+    number = RUNS_MAX // 2  # other workers take the lowest free numbers, and would clean up first
+    script = f"""if True:
         import asyncio, os, signal
         from tests.lab import Lab
         async def crash():
-            async with Lab.open() as lab:
+            async with Lab.open({number}) as lab:
                 registry = await lab.add_registry()
                 node, = await lab.add_nodes(1)
                 print(node.namespace, node.containerd.pid, registry.process.pid, flush=True)
@@ -135,10 +136,9 @@ async def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_cleans_up
         while any(is_running(int(pid)) for pid in pids):
             await asyncio.sleep(0.01)
     assert namespace in await run("ip", "netns", "list")
-    async with AsyncExitStack() as others:
-        while namespace in await run("ip", "netns", "list"):  # another run may have left the one before meanwhile
-            other = await others.enter_async_context(Lab.open())
-            assert lab.gateway != other.gateway
+    async with Lab.open(number) as other:
+        assert lab.gateway != other.gateway
+        assert namespace not in await run("ip", "netns", "list")
 
 
 def is_running(pid: int) -> bool:

@@ -30,10 +30,10 @@ class Lab:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls) -> AsyncIterator[Lab]:
+    async def open(cls, first_network: int = 0) -> AsyncIterator[Lab]:
         """An empty lab; skips or fails the test when the machine lacks what it needs."""
         require("containerd", "ctr", "docker-registry", "ip", "nsenter", "runc", "setpriv", "skopeo", root=True)
-        with claim() as network:
+        with claim(first_network) as network:
             async with AsyncExitStack() as stack:
                 yield cls(network, stack)
 

@@ -81,9 +81,9 @@ class Network:
 
 
 @contextmanager
-def claim() -> Iterator[Network]:
-    """A network that no other run uses, clean at the start and removed at the end."""
-    for number in range(RUNS_MAX):
+def claim(first: int = 0) -> Iterator[Network]:
+    """The lowest network from `first` on that no other run uses, clean at the start and removed at the end."""
+    for number in range(first, RUNS_MAX):
         with _temporary(number, "lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
