@@ -45,10 +45,10 @@ class Met:
         return self._rng.sample(self._kept, min(ASKED_MAX, len(self._kept)))
 
     async def note(self, members: Sequence[Member]) -> None:
-        """Keep some of these, unless most of those that are kept are among them."""
+        """Keep some of these, unless the file already has more than half as many of them as it would get."""
         places = [place for each in members if _is_place(place := _place(each))]
         wanted = min(KEPT_MAX, len(places))
-        if self._file is None or 2 * len(set(places).intersection(self._kept)) >= wanted:
+        if self._file is None or not places or 2 * len(set(places).intersection(self._kept)) > wanted:
             return
         self._kept = self._rng.sample(places, wanted)
         try:

@@ -32,6 +32,13 @@ async def test_some_are_remembered_and_others_when_most_of_them_are_gone(tmp_pat
     assert file.read_text() == "10.0.0.200:29993\n"
 
 
+async def test_an_agent_that_met_only_its_seed_at_first_remembers_the_third_node_too(tmp_path: Path) -> None:
+    met = Met(tmp_path / "epoch.met")
+    await met.note(members(1))
+    await met.note(members(1, 2))
+    assert sorted(Met(tmp_path / "epoch.met").seeds()) == ["10.0.0.1:29993", "10.0.0.2:29993"]
+
+
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"nonsense\n", b"10.0.0.1:0\n10.0.0.1:99999\n10.0.0.1\n:1\n", b""])
 def test_what_is_no_address_in_the_file_is_passed_over(text: bytes, tmp_path: Path) -> None:
     (tmp_path / "met").write_bytes(text)
