@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
 from mirror.cluster.keys import Use
 from mirror.oci import Digest
-from mirror.prefetch.in_use import found_here, uses
+from mirror.prefetch.in_use import LOOK_S_MIN, SETTLE_S, ImagesInUse, found_here, uses
 from mirror.stores.containerd.api.images_pb2 import Image
 from mirror.stores.containerd.cri import Container
+from tests.simulated_time import run
 
 ROOT = Digest.of(b"root")
 IMAGE_ID = str(Digest.of(b"config"))
@@ -46,3 +53,20 @@ def test_an_image_was_there_if_it_is_older_than_the_pod() -> None:
     assert found_here([container()], {"pod": 4 * 10**9}, known) == [False]
     assert found_here([container(restarts=1)], {"pod": 4 * 10**9}, known) == [], "nobody waits for it again"
     assert found_here([container()], {}, known) == []
+
+
+@pytest.mark.parametrize("announced_s", [LOOK_S_MIN - 0.1, LOOK_S_MIN + 0.1, LOOK_S_MIN + SETTLE_S - 0.1])
+def test_a_look_follows_every_event_when_the_container_is_listed(announced_s: float) -> None:
+    looks = []
+
+    async def events(*_):
+        yield "an earlier container"
+        await asyncio.sleep(announced_s)
+        yield "this container"
+        await asyncio.sleep(2 * LOOK_S_MIN)
+
+    async def look():
+        looks.append(asyncio.get_running_loop().time())
+
+    run(ImagesInUse(Path(), print, print)._watch(SimpleNamespace(events=events), look))
+    assert looks[-1] >= announced_s + SETTLE_S
