@@ -672,6 +672,7 @@ def what_is_shown(agent: Agent, sources: Sources, prefetching: Prefetching) -> l
         time.monotonic(),
         rules,
         own_problems(describe, agent.refusals.recent),
+        agent.live.reloaded,
     )
     known = KnownObjects(agent.node, journal, sources.transfers)
     ask = MemberQuestions(sources.peers, cluster).ask

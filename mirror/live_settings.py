@@ -85,6 +85,10 @@ class LiveSettings:
         """The rules in force."""
         return self._policy
 
+    def reloaded(self) -> dict[str, object]:
+        """The values in force of the settings that change without a restart."""
+        return {name: getattr(self._settings, name) for name in RELOADED} | {"mirroring": self._mirroring}
+
     def state(self) -> dict[str, Any]:
         """Where the settings differ from the `file`: why it is `refused`, and which settings `need_restart`."""
         return {"file": str(self._file or ""), "refused": self._refusal, "need_restart": self._need_restart()}

@@ -66,6 +66,8 @@ class Views:
     """What counts for each registry now."""
     problems: Callable[[], list[dict[str, str]]] = list
     """What the agent finds wrong (`mirror.doctor.own_problems`)."""
+    reloaded: Callable[[], Mapping[str, object]] = dict
+    """The values that may have changed since the agent started with `settings`."""
 
     def answers(self) -> dict[str, Answer]:
         """The views by the name of their path."""
@@ -185,8 +187,9 @@ class Views:
 
     def settings_shown(self) -> list[dict[str, Any]]:
         """Every setting with its value and meaning, of secrets only whether they are set; and the rules in force."""
+        values = {each.name: getattr(self.settings, each.name) for each in fields(self.settings)} | {**self.reloaded()}
         shown = [
-            {"name": each.name, "value": _shown(each.name, getattr(self.settings, each.name)), "help": help_}
+            {"name": each.name, "value": _shown(each.name, values[each.name]), "help": help_}
             for each in fields(self.settings)
             if (help_ := each.metadata.get("help"))
         ]

@@ -351,6 +351,7 @@ async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Pat
         return await agents[1].metric("skvaller_mirroring") == 0
 
     await eventually(switched_off, 10)
+    assert {each["name"]: each["value"] for each in await agents[1].ask("settings")}["mirroring"] is False
     await pulling
     reloads = await agents[1].metric("skvaller_reloads_total", result="done")
 
