@@ -33,6 +33,7 @@ from mirror.cluster.index import PEER_PORT
 from mirror.cluster.keys import content_key, group_of
 from mirror.herd.claims import LATE_ANSWER_S
 from mirror.oci import Digest
+from tests.integration.witness import WITNESSED
 
 PORT = 5000
 NAME = "bad"
@@ -44,6 +45,8 @@ TOGETHER_S = 1.0 + LATE_ANSWER_S
 for it if it coordinates a large layer."""
 PAUSE_S = 0.3
 """Before something breaks off, so that who asked beside the runtime is cut off with it."""
+WITNESS_S = 2.0
+"""How long that pause waits for a witness that starts late. After 3 s an agent may leave a peer that sends nothing."""
 Fault = Callable[["Asked", asyncio.StreamWriter], Awaitable[None]]
 
 
@@ -155,6 +158,16 @@ async def send(writer: asyncio.StreamWriter, data: bytes) -> None:
         await writer.drain()
 
 
+async def pause(asked: Asked) -> None:
+    """Wait until the witness has asked for the object too, and its agent has had time to read that."""
+    witnessed = asked.server.directory / WITNESSED
+    with suppress(TimeoutError):
+        async with asyncio.timeout(WITNESS_S):
+            while not (witnessed.exists() and str(asked.digest) in witnessed.read_text()):
+                await asyncio.sleep(0.01)
+    await asyncio.sleep(PAUSE_S)
+
+
 def killed_at(fraction: float) -> Fault:
     """A process that is killed when it has sent so much of each object."""
 
@@ -166,7 +179,7 @@ def killed_at(fraction: float) -> Fault:
             async with asyncio.timeout(TOGETHER_S):
                 while not due.issuperset(asked.order.spoiled):
                     await asyncio.sleep(0.01)
-        await asyncio.sleep(PAUSE_S)
+        await pause(asked)
         os.kill(os.getpid(), signal.SIGKILL)
 
     return fault
@@ -175,7 +188,7 @@ def killed_at(fraction: float) -> Fault:
 async def reset(asked: Asked, writer: asyncio.StreamWriter) -> None:
     """A connection that is reset half way: closing one that is not to linger does so."""
     await send(writer, asked.until(0.5))
-    await asyncio.sleep(PAUSE_S)
+    await pause(asked)
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 
@@ -197,7 +210,7 @@ async def throttled(asked: Asked, writer: asyncio.StreamWriter) -> None:
 async def truncated(asked: Asked, writer: asyncio.StreamWriter) -> None:
     """A file that lost its end, of which the answer says it is whole."""
     await send(writer, asked.head() + asked.data[asked.start : -1000])
-    await asyncio.sleep(PAUSE_S)
+    await pause(asked)
 
 
 async def too_short(asked: Asked, writer: asyncio.StreamWriter) -> None:
@@ -208,7 +221,7 @@ async def too_short(asked: Asked, writer: asyncio.StreamWriter) -> None:
 async def too_long(asked: Asked, writer: asyncio.StreamWriter) -> None:
     """A Content-Length that says more than there is."""
     await send(writer, asked.head(status="200 OK", length=len(asked.data) + 1000) + asked.data)
-    await asyncio.sleep(PAUSE_S)
+    await pause(asked)
 
 
 async def whole_for_range(asked: Asked, writer: asyncio.StreamWriter) -> None:
@@ -217,7 +230,7 @@ async def whole_for_range(asked: Asked, writer: asyncio.StreamWriter) -> None:
         await send(writer, asked.head(status="200 OK", length=len(asked.data)) + asked.data)
     else:
         await send(writer, asked.until(0.5))
-        await asyncio.sleep(PAUSE_S)
+        await pause(asked)
 
 
 async def error_500(asked: Asked, writer: asyncio.StreamWriter) -> None:

@@ -24,7 +24,8 @@ import pytest
 import pytest_asyncio
 
 from mirror.oci import Digest
-from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, eventually
+from mirror.peers.quarantine import COMMIT_S
+from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_see, eventually
 from tests.integration.bad_machine import BadMachine
 from tests.integration.bad_server import FAULTS, NAME
 from tests.integration.witness import Ending
@@ -36,9 +37,6 @@ MEGABYTE = 1_000_000
 SMALL, LARGE = 1 * MEGABYTE, 12 * MEGABYTE
 SPOOL_BYTES = 4 * MEGABYTE
 """The file system under the third node's spool: less than a layer."""
-VISIBLE_S = 5.0
-RETRY_S = 1.0
-"""containerd keeps the wrong bytes until its garbage collection, up to a second later; a kubelet waits for ten."""
 HUNG_S = 5.0
 """Longer than its watchdog lets an agent's loop be silent; but one that was stopped as a whole did not hang."""
 STALLED_S = 75
@@ -61,15 +59,23 @@ class Scene:
         """An image with a small layer and a large one."""
         return await self.registry.publish(f"lib/{name}:v1", [SMALL, LARGE])
 
-    async def claim(self, *digests: Digest) -> None:
-        """Let the bad peer say that it has these, and wait until the agents have heard."""
+    async def claim(self, image: Image, *digests: Digest) -> None:
+        """Let the bad peer say that it has these objects of the image, and wait until the agents have heard."""
         self.peer.claim(*digests)
-        pages = [f"-/api/find?what={digest}" for digest in digests]
+        await self.would_ask(NAME, image, *digests)
 
-        async def heard() -> bool:
-            return all([f'"{NAME}"' in await agent.probe(page) for agent in self.agents for page in pages])
+    async def would_ask(self, holder: str, image: Image, *digests: Digest) -> None:
+        """Wait until the agents know that only this member has the objects, and the first would ask it for them.
 
-        await eventually(heard, VISIBLE_S)
+        An earlier test may have killed or paused the member. An agent then passes it over until a probe succeeds.
+        """
+        await all_see(self.agents, digests, holder)
+
+        async def is_up() -> bool:
+            parts = (await self.agents[0].ask(f"explain?image={image.pinned}"))["parts"]
+            return {each["digest"] for each in parts if each["source"] == "peer"} >= set(map(str, digests))
+
+        await eventually(is_up, READY_TIMEOUT_S)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -96,7 +102,7 @@ async def cluster() -> AsyncGenerator[Scene]:
         async def all_met() -> bool:
             return [await agent.metric("skvaller_gossip_members_normal") for agent in agents] == [3] * 3
 
-        await eventually(all_met, 20)
+        await eventually(all_met, READY_TIMEOUT_S)
         yield Scene(lab, registry, nodes, agents, upstream, peer)
 
 
@@ -152,7 +158,7 @@ async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
 @pytest.mark.parametrize("case", CASES)
 async def test_a_pull_outlives_a_bad_peer(scene: Scene, case: str) -> None:
     image = await scene.publish(f"p{CASES.index(case)}")
-    await scene.claim(*image.layers())
+    await scene.claim(image, *image.layers())
     given = await outlived(scene, image, scene.peer, case, 25)
     assert all(each.whole for each in given), given
 
@@ -173,7 +179,7 @@ async def test_a_small_layer_with_a_flipped_byte_is_replaced_and_no_pull_fails(s
         image = await scene.publish(name)
         server.spoil(image, "flipped byte", small(image))
         if server is scene.peer:
-            await scene.claim(small(image))
+            await scene.claim(image, small(image))
         await scene.nodes[0].pull(image.name)
         assert image.objects() <= scene.nodes[0].content()
         assert server.asked
@@ -185,22 +191,30 @@ async def test_a_large_layer_of_a_wrong_size_is_replaced_and_no_pull_fails(scene
         image = await scene.publish(name)
         server.spoil(image, "Content-Length too short", large(image))
         if server is scene.peer:
-            await scene.claim(large(image))
+            await scene.claim(image, large(image))
         await scene.nodes[0].pull(image.name)
         assert image.objects() <= scene.nodes[0].content()
         assert server.asked
         server.heal()
 
 
+async def back_off(node: Node) -> None:
+    """Stands in for the ten seconds that a kubelet waits after a failed pull.
+
+    containerd keeps the wrong bytes until its garbage collection, and the agent sees no retry within `COMMIT_S`.
+    """
+    await asyncio.gather(node.collect_garbage(), asyncio.sleep(2 * COMMIT_S))
+
+
 async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not_asked_again(scene: Scene) -> None:
     image = await scene.publish("wrong")
     before = await scene.agents[0].metric("skvaller_blamed_deliveries_total")
     scene.peer.spoil(image, "flipped byte", large(image))
-    await scene.claim(large(image))
+    await scene.claim(image, large(image))
     with pytest.raises(PullError):
         await scene.nodes[0].pull(image.name)
     assert large(image) not in scene.nodes[0].content()
-    await asyncio.sleep(RETRY_S)
+    await back_off(scene.nodes[0])
     asked = len(scene.peer.asked)
     await scene.nodes[0].pull(image.name)
     assert image.objects() <= scene.nodes[0].content()
@@ -208,7 +222,7 @@ async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not
     async def blamed() -> bool:
         return await scene.agents[0].metric("skvaller_blamed_deliveries_total") == before + 1
 
-    await eventually(blamed, VISIBLE_S)
+    await eventually(blamed, READY_TIMEOUT_S)
     assert len(scene.peer.asked) == asked + 1, "only the audit asks it again"
     assert f"bad gave wrong bytes for {large(image)}" in scene.agents[0].process.log()
 
@@ -220,7 +234,7 @@ async def test_a_large_layer_that_upstream_gives_with_a_flipped_byte_is_never_co
         await scene.nodes[0].pull(image.name)
     assert large(image) not in scene.nodes[0].content()
     scene.upstream.heal()
-    await asyncio.sleep(RETRY_S)
+    await back_off(scene.nodes[0])
     await scene.nodes[0].pull(image.name)
     assert image.objects() <= scene.nodes[0].content()
 
@@ -255,13 +269,19 @@ async def pulling_from_a_slow_holder(
     one, two = scene.nodes[:2]
     image = await scene.publish(name)
     await two.pull(image.name)
-    await asyncio.sleep(1)
+    await scene.would_ask(two.name, image, *image.objects())
     scene.registry.forget()
+
+    async def reading(clients: int) -> bool:
+        assert not pull.done()
+        answers = (await scene.agents[0].ask("transfers"))["answers"]
+        return sum(each["digest"] == str(large(image)) and each["bytes"] > SMALL for each in answers) >= clients
+
     async with slow_link(two):
         pull = asyncio.create_task(one.pull(image.name))
-        await asyncio.sleep(0.5)
+        await eventually(lambda: reading(1), READY_TIMEOUT_S)
         beside = asyncio.create_task(endings(one, image))
-        await asyncio.sleep(0.5)
+        await eventually(lambda: reading(2), READY_TIMEOUT_S)
         assert not pull.done()
         yield image, pull
         assert image.objects() <= one.content()

@@ -3,8 +3,8 @@
     python -m tests.integration.witness PORT REPOSITORY LAYOUT ASKED DIGEST...
 
 The right bytes are in the image layout. With ASKED, a file (else ""), it asks for an object as soon as that is noted
-there: the runtime has asked for it already, and is not kept from the fault that it is to meet. Prints an `Ending` for
-each digest, as JSON.
+there: the runtime has asked for it already, and is not kept from the fault that it is to meet. It notes each of its
+own requests beside that file, so that the fault can wait for it. Prints an `Ending` for each digest, as JSON.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ ASKED_S = 10.0
 SILENCE_S = 40.0
 """Longer than an agent may be silent."""
 EOF = "EOF"
+WITNESSED = "witnessed"
+"""The name of the file in which it notes its requests: a digest a line."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,9 @@ def read(port: int, repository: str, layout: Path, asked: str, digest: str) -> E
         with socket.create_connection(("127.0.0.1", port), SILENCE_S) as connection:
             path = f"/v2/{repository.partition('/')[2]}/blobs/{digest}?ns={repository.partition('/')[0]}"
             connection.sendall(f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n".encode())
+            if asked:
+                with Path(asked).with_name(WITNESSED).open("a") as witnessed:
+                    witnessed.write(f"{digest}\n")
             while chunk := connection.recv(256 * 1024):
                 received += chunk
     except OSError as error:
