@@ -52,24 +52,31 @@ async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIter
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(follow())
         if node.containerd.running:
-            await asyncio.wait_for(started.wait(), 5)
+            await asyncio.wait_for(started.wait(), WAIT_S)
+            async with asyncio.timeout(WAIT_S):
+                while pin_bytes_max and await leased(node) is None:
+                    await asyncio.sleep(0.02)
         yield told
         following.cancel()
 
 
 async def add_discarding_node(lab: Lab) -> Node:
-    """A node whose containerd discards unpacked layers.
-
-    It is as after an earlier pull: the blobs' directory is there, and garbage was collected once. Else a pull of under
-    0.1 s may lose its layer before the pin comes.
-    """
+    """A node whose containerd discards unpacked layers."""
     (node,) = await lab.add_nodes(1)
-    (node.content_dir / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
     node.configure(discard_unpacked_layers=True)
-    await node.containerd.restart()
-    await node.ready()
-    await node.collect_garbage()
+    await node.containerd.stop()
+    await start_as_after_a_pull(node)
     return node
+
+
+async def start_as_after_a_pull(node: Node) -> None:
+    """Start containerd, with the blobs' directory in place and its first garbage collection over.
+
+    Else a pull of under 0.1 s may lose its layer before the pin comes.
+    """
+    (node.content_dir / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
+    await node.start()
+    await node.collect_garbage()
 
 
 async def collected(node: Node, condition: Callable[[], bool]) -> None:
@@ -88,10 +95,10 @@ async def leased(node: Node, namespace: str = "k8s.io") -> set[Digest] | None:
             return None
 
 
-async def until_leased(node: Node, wanted: set[Digest]) -> None:
+async def until_leased(node: Node, wanted: set[Digest], namespace: str = "k8s.io") -> None:
     """Wait until the agent's lease holds exactly this. Raises `TimeoutError`."""
     async with asyncio.timeout(WAIT_S):
-        while await leased(node) != wanted:
+        while await leased(node, namespace) != wanted:
             await asyncio.sleep(0.02)
 
 
@@ -149,7 +156,7 @@ async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
     node.content_dir.mkdir(exist_ok=True)
     await node.containerd.stop()
     await run("mount", "-t", "tmpfs", "-o", "size=40m", "tmpfs", node.content_dir)
-    await node.start()
+    await start_as_after_a_pull(node)
     async with running(node, PLENTY):
         await node.pull(old.name)
         await node.pull(new.name)
@@ -228,7 +235,7 @@ async def test_pins_hold_and_go_on_when_containerd_restarts(lab: Lab) -> None:
         await node.pull(first.name)
         await until_leased(node, first.objects())
         await node.containerd.kill()
-        await node.start()
+        await start_as_after_a_pull(node)
         await node.pull(second.name)
         await until_leased(node, first.objects() | second.objects())
         await node.collect_garbage()
@@ -246,8 +253,8 @@ async def test_a_containerd_that_starts_after_the_agent_has_its_layers_pinned(
     await node.containerd.stop()
     async with running(node, PLENTY):
         await asyncio.sleep(0.5)
-        await node.start()
-        await asyncio.sleep(0.3)  # more than the longest pause between two tries to reach it
+        await start_as_after_a_pull(node)
+        await until_leased(node, set())
         await node.pull(image.name)
         await until_leased(node, image.objects())
         await node.collect_garbage()
@@ -308,7 +315,7 @@ async def test_every_namespace_pins_what_it_has(lab: Lab) -> None:
     async with running(node, PLENTY, "k8s.io", "other"):
         await node.ctr(*("images", "pull", "--hosts-dir", str(node.certs_d), image.name), containerd_namespace="other")
         await until_leased(node, image.objects())
-        assert await leased(node, "other") == image.objects()
+        await until_leased(node, image.objects(), "other")
         await node.ctr("images", "rm", "--sync", image.name, containerd_namespace="other")
         assert node.content() == image.objects()
 
@@ -324,8 +331,11 @@ async def test_lost_layers_are_told_in_one_warning_that_names_the_setting(
         async with running(node, 0) as told:
             for image in images:
                 await node.pull(image.name)
-                await collected(node, lambda image=image: not {*image.layers()} & told)  # type: ignore[misc]
-                await asyncio.sleep(1)
+                await collected(node, lambda image=image: not {*image.layers()} & (told | node.content()))
+                async with asyncio.timeout(WAIT_S):
+                    while not caplog.records:
+                        await asyncio.sleep(0.02)
+            await asyncio.sleep(1)  # a second warning would come within this time
     assert [record.message.count("containerd_pin_bytes_max") for record in caplog.records] == [1]
 
 

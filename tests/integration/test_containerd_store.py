@@ -17,7 +17,7 @@ from mirror.oci import Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.containerd.client import Containerd
-from tests.integration.agents import eventually
+from tests.integration.agents import READY_TIMEOUT_S, eventually
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -38,6 +38,7 @@ class Watcher:
         self.store = store
         self.events: list[StoreEvent] = []
         self.times: list[float] = []
+        self.listed = asyncio.Event()
         self._told = asyncio.Condition()
 
     async def follow(self) -> None:
@@ -47,6 +48,7 @@ class Watcher:
                 self.events += batch
                 self.times += [time.monotonic()] * len(batch)
                 self._told.notify_all()
+            self.listed.set()
 
     async def until(self, condition: Callable[[], bool], within_s: float = FRESH_S) -> None:
         """Wait until what was told makes `condition` true. Raises `TimeoutError`."""
@@ -83,10 +85,12 @@ class Watcher:
 
 @asynccontextmanager
 async def watching(node: Node, *namespaces: str) -> AsyncIterator[Watcher]:
-    """A store on a node's containerd, followed in the background."""
+    """A store on a node's containerd, followed in the background. If containerd runs, the listing has come."""
     watcher = Watcher(ContainerdStore(ContainerdSettings(node.socket, namespaces or ("k8s.io",))))
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(watcher.follow())
+        if node.containerd.running:
+            await asyncio.wait_for(watcher.listed.wait(), READY_TIMEOUT_S)
         yield watcher
         following.cancel()
 
@@ -150,6 +154,7 @@ async def test_a_single_object_that_is_deleted_is_told(lab: Lab) -> None:
         await watcher.until(lambda: watcher.content == image.objects())
         layer = next(iter(image.layers()))
         await node.ctr("content", "rm", str(layer))
+        await node.collect_garbage()  # only that deletes the file
         await watcher.until(lambda: watcher.content == image.objects() - {layer})
 
 
@@ -238,6 +243,8 @@ async def test_layers_thrown_away_after_unpacking_are_told(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
     (node,) = await lab.add_nodes(1)
+    # The store watches a new directory only after a moment, in which a layer could come and go.
+    (node.content_dir / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
     node.configure(discard_unpacked_layers=True)
     await node.containerd.restart()
     await node.ready()
