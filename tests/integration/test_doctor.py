@@ -43,7 +43,18 @@ def containerd() -> tuple[int, ...]:
 @pytest.fixture
 async def cluster(lab: Lab) -> tuple[list[Node], list[Agent]]:
     nodes = await lab.add_nodes(2)
-    return nodes, await start_agents(nodes, await lab.add_registry("registry.test"))
+    agents = await start_agents(nodes, await lab.add_registry("registry.test"))
+    await connected(*agents)
+    return nodes, agents
+
+
+async def connected(*agents: Agent) -> None:
+    """Wait until the agents have reached their containerd. After its restart they may pause for seconds."""
+
+    async def answers() -> bool:
+        return all([(await agent.ask("status"))["runtime_answers"] for agent in agents])
+
+    await eventually(answers, READY_TIMEOUT_S)
 
 
 async def doctor(node: Node, *options: str) -> tuple[int, dict[str, list[dict[str, Any]]]]:
@@ -105,12 +116,13 @@ async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
 
     # The same with what makes the plugin pull itself.
     await change(one, "discard_unpacked_layers = false", "discard_unpacked_layers = true")
+    await connected(agents[0])
     code, findings = await doctor(one)
     assert (levels(findings, "probe"), levels(findings, "config_path")) == ({"ok"}, {"ok"}), findings
     assert (code, levels(findings, "layers")) == (1, {"warning"})
 
     await agents[1].process.kill()
-    code, findings = await doctor(two)
+    code, findings = await doctor(two, "--containerd-socket", str(two.socket))
     assert (code, levels(findings, "agent"), levels(findings, "probe")) == (2, {"problem"}, {"unknown"})
 
 
@@ -150,6 +162,7 @@ async def test_wrong_hosts_files_ports_and_agents_are_found(cluster: tuple[list[
 async def test_an_agent_without_the_right_to_the_socket_and_without_a_zone_is_told(lab: Lab) -> None:
     one, two = await lab.add_nodes(2)
     agents = await start_agents([one, two], await lab.add_registry("registry.test"))
+    await connected(agents[0])
     _, findings = await doctor(one)
     assert (levels(findings, "runtime"), levels(findings, "zone")) == ({"ok"}, set())
 
@@ -194,7 +207,7 @@ async def test_a_refused_settings_file_is_reported_while_the_agent_runs_and_afte
     code, findings = await doctor(node)
     assert (code, levels(findings, "settings")) == (2, {"problem"})
     await agent.process.stop()
-    _, findings = await doctor(node, "--config", str(file))
+    _, findings = await doctor(node, "--config", str(file), "--containerd-socket", str(node.socket))
     assert "did you mean authorize?" in findings["settings"][0]["what"]
     assert "Correct its settings file" in findings["agent"][0]["remedy"]
 
