@@ -128,6 +128,10 @@ async def test_podman_skopeo_and_oras_push_only_missing_layers_and_a_node_hands_
     await skopeo(empty, *copy, f"oci:{tmp_path}/v2", f"docker://{LOCAL}/{APP}:v2")
     assert 0 < await uploaded(empty) - before < 20_000
 
+    async def knows_the_next_version() -> bool:
+        return bool(await holders(one, f"{APP}:v2"))
+
+    await eventually(knows_the_next_version, WAIT_S)
     image = (await podman(one, "pull", "--quiet", "--tls-verify=false", f"{LOCAL}/{APP}:v2")).strip()
     await podman(one, "push", "--tls-verify=false", image, f"{LOCAL}/skvaller.internal/podman:v2")
     await podman(one, "save", "--quiet", "--output", tmp_path / "old.tar", f"{LOCAL}/{APP}:v2")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.integration.agents import ROUTER_PORT, Agent, eventually
+from tests.integration.agents import ROUTER_PORT, Agent, all_see_image, eventually
 from tests.lab.process import Process
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
         await agent.configure_containerd()
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     await nodes[1].pull(image.name)
+    await all_see_image(agents, image, nodes[1].name)
     await page.stop()
     await agents[0].process.kill()
     await eventually(lambda: have_met(*agents[1:]), MEET_S_MAX)

@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, eventually
+from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see_image, eventually
 from tests.lab import Lab, Node, Registry
 from tests.lab.fetch_containerd import version
 from tests.lab.process import run
@@ -124,6 +124,7 @@ async def test_containerd_as_it_is_installed_pulls_from_a_peer(lab: Lab) -> None
             await machine.restart()
     image = await registry.publish("lib/app:v1", [MEGABYTE, 5 * MEGABYTE])
     await machines[0].node.pull(image.name)
+    await all_see_image(agents, image, machines[0].node.name)
     sent = registry.bytes_sent()
     await machines[1].node.pull(image.name)
     assert registry.bytes_sent() - sent < MEGABYTE / 10

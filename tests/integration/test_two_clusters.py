@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from mirror.oci import OCI_MANIFEST
-from tests.integration.agents import CLIENT_PORT, ROUTER_PORT, Agent, all_met
+from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROUTER_PORT, Agent, all_met, all_see_tag, eventually
 from tests.integration.test_doctor import doctor
 from tests.lab import Lab
 
@@ -42,6 +42,14 @@ async def test_the_doctor_tells_two_clusters_that_met_and_a_name_keeps_them_apar
     for agent, image in zip(agents, images, strict=True):
         if apart or agent is agents[0]:
             assert str(next(iter(image.layers()))) in await agent.node.run(*ASK)
+
+    async def has_heard_of_the_other_cluster() -> bool:
+        return bool((await agents[1].ask("status"))["gossip"]["dropped"].get("cluster"))
+
+    if apart:
+        await eventually(has_heard_of_the_other_cluster, READY_TIMEOUT_S)
+    else:
+        await all_see_tag(agents, images[0].name, images[0].root.digest)
     _, findings = await doctor(nodes[1])
     told = [finding["what"] for each in findings.values() for finding in each]
     assert any("from another registry of that name" in each for each in told) is not apart
