@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import tarfile
+import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from mirror.access.policy import TAG_MOMENT_S
 from mirror.cluster.tag_notes import INTERVAL_S
 from mirror.demo.image_builder import build_image
 from mirror.oci import Digest
 from mirror.stores.containerd.labels import SAME_PULL_S
-from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_met, eventually, start_agents
-from tests.lab import Lab, Node, PullError, Registry
+from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_met, all_see, eventually, start_agents
+from tests.lab import Image, Lab, Node, PullError, Registry
 from tests.lab.images import HERE
 from tests.lab.process import CommandError
 from tests.lifecycle.versions import PREVIOUS, source
@@ -31,7 +33,8 @@ class Archive:
         self.name = name
         self.layout = lab.directory / f"{text}-{architecture}-{gzip_level}"
         layers = {architecture: [[("file", text.encode())]]}
-        self.digest = build_image(self.layout, "image", layers, gzip_level=gzip_level).digest
+        self.image = Image(name, build_image(self.layout, "image", layers, gzip_level=gzip_level), self.layout)
+        self.digest = self.image.root.digest
 
     async def push(self, registry: Registry) -> None:
         await registry.push(self.layout, "image", self.name.partition("/")[2])
@@ -205,6 +208,7 @@ async def test_an_old_agents_answer_reaches_a_node_that_was_away_until_that_agen
 
     await returning.start()
     await noted(returning.node, old.digest, new.digest)
+    await all_see([returning], new.image.objects(), released.node.name)
     await returning.node.pull(name)
     assert await meaning(returning.node, name) == new.digest
 
@@ -215,12 +219,15 @@ async def test_deleted_tags_are_kept_until_they_are_invalidated_and_only_from_no
     plain = Archive(lab, f"{registry.name}/app:plain", "files", gzip_level=None)
     holder, other = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=("--registries", f"{registry.name}={registry.url},deleted=keep"))
-    for image in (packed, plain):
-        await image.push(registry)
-        await holder.pull(image.name)
+    await packed.push(registry)
+    await holder.pull(packed.name)
+    shared_until = time.monotonic() + 2 * TAG_MOMENT_S  # another node could still get this answer, and never see a 404
+    await plain.push(registry)
+    await holder.pull(plain.name)
     found = await api(agents[1], f"find?what={plain.name}", '"without_layers":["n1"]')
     assert found["holders"] == [], "containerd had the files unpacked, and fetched no layer"
     await api(agents[1], f"find?what={packed.name}", '"name":"n1"')
+    await asyncio.sleep(max(0, shared_until - time.monotonic()))
 
     with registry.refusing(404, {}):
         await other.pull(packed.name)
