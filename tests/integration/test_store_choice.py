@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from mirror.settings import store_choice
 from mirror.settings.settings import Settings
 from mirror.settings.store_choice import choose_store
-from tests.integration.agents import Agent
+from tests.integration.agents import READY_TIMEOUT_S, Agent, eventually
 from tests.lab import Lab
 from tests.lab.process import CommandError
 
@@ -46,6 +47,13 @@ async def test_a_containerd_without_pods_and_images_is_none(lab: Lab, usual: Pat
     config = node.directory / "config.toml"
     config.write_text(config.read_text().replace("[grpc]", 'disabled_plugins = ["io.containerd.grpc.v1.cri"]\n[grpc]'))
     await node.containerd.restart()
+
+    async def answers() -> bool:  # `node.ready` needs the CRI plugin
+        with suppress(CommandError):
+            return "Server:" in await node.ctr("version")
+        return False
+
+    await eventually(answers, READY_TIMEOUT_S)
     settings = Settings(containerd_socket=node.socket, layout_dir=usual)
 
     store, why = await choose_store(settings)

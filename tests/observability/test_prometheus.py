@@ -27,6 +27,7 @@ PULLS = 3
 PATIENCE_S = 60.0
 HOW = {"$__rate_interval": "30s", "$__range": "5m", "$instance": ".*"}
 """What Grafana puts in the place of its variables."""
+SERVED = 'sum(skvaller_content_bytes_total{face="client"})'
 QUIET = ("resumes", "corrupt", "refused_requests", "incomplete", "deleted_tags", "pushes_total")
 """What has no series in a cluster that is well: their labels come with what they count."""
 
@@ -79,13 +80,15 @@ async def test_every_query_and_every_rule_works_on_what_agents_tell(tmp_path: Pa
         targets = [agent.metrics_url.removeprefix("http://") for agent in agents]
         async with prometheus(tmp_path, targets) as server, asyncio.timeout(PATIENCE_S):
             await _until_scraped(server)
+            pulled_bytes = 0
             for _ in range(PULLS):
                 for agent in agents:
-                    await pull(agent.url, REPOSITORY, TAG, Unwatched())
-                await asyncio.sleep(2)
+                    pulled_bytes += sum(each.size for each in await pull(agent.url, REPOSITORY, TAG, Unwatched()))
+                await asyncio.sleep(2)  # the rules are evaluated meanwhile
+                await _until_counted(server, pulled_bytes)
             await _check_queries(server)
             await _check_rules(server)
-            (given,) = await server.query('sum(skvaller_content_bytes_total{face="client"})')
+            (given,) = await server.query(SERVED)
             (fetched,) = await server.query("sum(skvaller_upstream_bytes_total)")
     assert float(given["value"][1]) == PULLS * len(NODES) * float(fetched["value"][1]), "once from the registry"
 
@@ -95,6 +98,11 @@ async def _until_scraped(server: Prometheus) -> None:
         with suppress(aiohttp.ClientError):
             if len(await server.query("skvaller_build_info")) == len(NODES):
                 return
+        await asyncio.sleep(0.2)
+
+
+async def _until_counted(server: Prometheus, size: int) -> None:
+    while sum(float(sample["value"][1]) for sample in await server.query(SERVED)) < size:
         await asyncio.sleep(0.2)
 
 
