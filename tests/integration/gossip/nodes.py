@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cache
 from typing import TYPE_CHECKING
 
 import zmq
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
 WAIT_S = 10.0
+PORTS = range(20000, 29900)
+BLOCK_PORTS = 100
 SECRET = ClusterSecret(b"a secret of tests, of more than thirty-two bytes")
 OTHER_SECRET = ClusterSecret(b"another secret, also of more than thirty-two bytes")
 
@@ -24,8 +26,9 @@ OTHER_SECRET = ClusterSecret(b"another secret, also of more than thirty-two byte
 def free_ports(count: int) -> list[int]:
     """Ports that nobody uses now. They are below the ephemeral range, so no outgoing connection takes them."""
     found: list[int] = []
-    start = 20000 + os.getpid() % 100 * 100  # far from the ports of a test that runs beside this one
-    for port in range(start, start + 2000):
+    for port in PORTS:
+        if not _reserve(port // BLOCK_PORTS):
+            continue
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
@@ -35,6 +38,18 @@ def free_ports(count: int) -> list[int]:
         if len(found) == count:
             return found
     raise AssertionError("no free ports")
+
+
+@cache
+def _reserve(block: int) -> bool:
+    """Whether this process has a block of ports to itself. The kernel frees the lock when the process ends."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:
+            lock.bind(f"\0skvaller-test-ports-{block}")
+        except OSError:
+            return False
+        lock.detach()
+    return True
 
 
 def configs(count: int, secret: ClusterSecret | None = None, cluster: str = "test") -> list[Config]:
@@ -73,6 +88,12 @@ async def cluster(settings: list[Config]) -> AsyncIterator[list[Node]]:
             assert not run.done()
             run.cancel()
         await asyncio.gather(*runs, return_exceptions=True)
+
+
+def listens_to(node: Node, name: str) -> bool:
+    """Whether a member's publications reach a node. Until then the node would miss that member's farewell."""
+    link = node._replica.membership.linked.get(name)
+    return link is not None and link.sequence > 0
 
 
 def names(node: Node, key: bytes) -> list[str]:

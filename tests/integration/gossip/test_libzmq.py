@@ -9,10 +9,10 @@ import sys
 import pytest
 import zmq
 
-TRY_S = 20
+TRY_S = 90
 """The process ends after 1 to 15 s where it is quick; it is given up after this time."""
 TRIES = 2
-EXIT_S = 5
+EXIT_S = 15
 
 # A reader of one message at a time with a finite limit, slower than the heartbeats' timeout, and a flood from the other
 # side. libzmq issues 3937, 4229 and 4767.

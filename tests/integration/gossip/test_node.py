@@ -18,7 +18,7 @@ from gossip import BindError, ClusterSecret, Config, EpochFileError, Node, Unans
 from gossip.state.or_set import Epoch
 from gossip.wire.codec import encode
 from gossip.wire.messages import More, Sender
-from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, names, until
+from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, listens_to, names, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -98,7 +98,7 @@ async def test_a_node_that_leaves_is_gone_at_once() -> None:
     async with cluster(settings[:2]) as (one, _two):
         async with Node(settings[2]) as three:
             three.add(b"key")
-            await until(lambda: names(one, b"key") == ["node2"])
+            await until(lambda: names(one, b"key") == ["node2"] and listens_to(one, "node2"))
         await until(lambda: names(one, b"key") == [], within_s=1.0)
         assert [member.name for member in one.members()] == ["node1"]
 
@@ -246,7 +246,7 @@ asyncio.run(main())
                 await until(lambda: names(node, b"key99") == ["node1"] and node.gauges().members_normal == 1)
                 await until(lambda life=life: node.counters.rebases == life)  # type: ignore[misc]
                 # Its end is noticed at once by who listens to it; it may have been known by its requests alone.
-                await until(lambda: node._replica.membership.linked["node1"].sequence > 0)
+                await until(lambda: listens_to(node, "node1"))
                 epochs.append(node.holders(b"key99")[0].epoch.counter)
             finally:
                 process.send_signal(signal.SIGKILL)
@@ -272,6 +272,7 @@ async def test_an_application_asks_that_of_another_member() -> None:
         assert answers == [bytes([number]) for number in range(100)]
         with pytest.raises(UnansweredError, match="node2 did not answer"):
             await one.ask("node2", b"", 0.2)
+        await until(lambda: three.counters.dropped["question"] > 0)
         assert three.counters.dropped["question"] == 1, "what the application cannot read is counted"
         with pytest.raises(UnansweredError, match="node9 is not a member"):
             await one.ask("node9", b"", 0.2)

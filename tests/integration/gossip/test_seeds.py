@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from gossip import Node
 from mirror.seeds.bootstrap import Bootstrap
-from tests.integration.gossip.nodes import configs, until
+from tests.integration.gossip.nodes import configs, listens_to, until
 from tests.serving import answering, scripted
 
 
@@ -26,6 +26,7 @@ async def test_nodes_meet_through_a_page_and_stay_together_when_their_seed_is_go
         async with nodes[0], nodes[1]:
             async with Node(first) as seed:
                 await until(lambda: all(len(node.members()) == 2 for node in (*nodes, seed)))
+                await until(lambda: all(listens_to(node, first.name) for node in nodes))
             await until(lambda: all(len(node.members()) == 1 for node in nodes))
             for task in asking:
                 task.cancel()
