@@ -265,6 +265,19 @@ async def load(agent: Agent, layout: Path) -> None:
     await _command(agent, ("load", str(layout), "--name", f"{LOADED}:{TAG}"), f"{agent.name} did not load the image")
 
 
+async def knows_loaded(agent: Agent) -> None:
+    """Wait until an agent knows of the loaded image. `load` waits only for its second copy. Raises `SceneError`."""
+    try:
+        async with aiohttp.ClientSession(agent.url) as session, asyncio.timeout(SPREAD_TIMEOUT_S):
+            while True:
+                async with session.get("/-/api/pushed") as response:
+                    if (await response.json())["images"]:
+                        return
+                await asyncio.sleep(POLL_INTERVAL_S)
+    except (aiohttp.ClientError, TimeoutError):
+        raise SceneError(f"{agent.name} did not learn of {LOADED}. Its log ends with:\n{agent.log_end()}") from None
+
+
 async def _command(agent: Agent, words: Sequence[str], failure: str) -> None:
     command = await asyncio.create_subprocess_exec(
         sys.executable,

@@ -19,6 +19,7 @@ from mirror.demo.scene import (
     SceneError,
     build_demo_image,
     known_everywhere,
+    knows_loaded,
     load,
     prefetch,
     running_agents,
@@ -124,6 +125,7 @@ async def _load_and_pull(agents: Sequence[Agent], directory: Path, view: View) -
     first, last = agents[0], agents[-1]
     view.say(f"{first.name} loads an image that no registry has: skvaller load --name {LOADED}:{TAG}")
     await load(first, directory / "loaded")
+    await knows_loaded(last)
     view.say(f"{last.name} pulls it")
     with view.pulling() as progress:
         objects = await pull(last.url, LOADED, TAG, progress)
