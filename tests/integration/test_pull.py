@@ -269,5 +269,6 @@ async def test_skopeo_and_podman_go_to_the_registry_for_what_the_mirror_has_only
     ]:
         await agent.start()
     nodes[1].use_mirror("registry.test", "127.0.0.1:29990/registry.test")
+    registry.forget()
     await nodes[1].pull(image.pinned, via)
     assert registry.bytes_sent() > 10 * MEGABYTE

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 FIRST_PORT = 5000
 
+LOG_TAIL_CHARACTERS = 8_000
+
 
 class Lab:
     """Nodes and registries on one network. Every node knows every registry, whichever came first."""
@@ -81,7 +83,7 @@ class Lab:
         """The end of what each process wrote, by its name."""
         processes = [process for node in self._nodes for process in node.processes]
         processes += [registry.process for registry in self._registries]
-        return {process.name: process.log() for process in processes}
+        return {process.name: process.log()[-LOG_TAIL_CHARACTERS:] for process in processes}
 
     async def _add_node(self, *, containerd: bool = True) -> Node:
         number = len(self._nodes) + 1

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 10.0
 COMMAND_TIMEOUT_S = 120.0
-LOG_TAIL_BYTES = 8_000
 
 
 class CommandError(Exception):
@@ -102,12 +101,8 @@ class Process:
         self._signal(signal.SIGCONT)
 
     def log(self) -> str:
-        """The end of what it wrote."""
-        if not self._log.exists():
-            return ""
-        with self._log.open("rb") as log:
-            log.seek(max(0, self._log.stat().st_size - LOG_TAIL_BYTES))
-            return log.read().decode(errors="replace")
+        """All that it wrote, in all its runs."""
+        return self._log.read_text(errors="replace") if self._log.exists() else ""
 
     def _signal(self, number: signal.Signals) -> None:
         assert self._process is not None, f"{self.name} was never started"
