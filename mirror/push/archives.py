@@ -31,7 +31,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from mirror.error_words import in_words
 from mirror.oci import MANIFEST_BYTES_MAX, OCI_INDEX, OCI_MANIFEST, Digest, Kind, check_json_size
-from mirror.push.manifests import Manifest
+from mirror.push.manifests import OBJECTS_MAX, Manifest
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -81,6 +81,8 @@ class Image:
     manifests: dict[Digest, bytes] = field(default_factory=dict)
     blobs: dict[Digest, Blob] = field(default_factory=dict)
     missing: list[str] = field(default_factory=list)
+    listed: int = 0
+    """How many entries its indexes have. A repeated index counts each time, because it is read each time."""
 
     @property
     def root(self) -> Digest:
@@ -316,6 +318,9 @@ def _present(files: _Files, image: Image, entries: list[dict[str, Any]], depth: 
     """The entries of an index whose images are complete."""
     present: list[dict[str, Any]] = []
     lack = None
+    image.listed += len(entries)
+    if image.listed > OBJECTS_MAX:
+        raise ArchiveError(f"the image lists more than {OBJECTS_MAX} manifests")
     for entry in entries:
         platform = entry.get("platform") or {}
         try:

@@ -87,10 +87,20 @@ class RegistryClient:
         with self._send("GET", f"/v2/{name.repository}/manifests/{name.reference}") as response:
             digest, data = Digest.parse(response.headers["Docker-Content-Digest"]), response.read(MANIFEST_BYTES_MAX)
         descriptor = {"mediaType": manifest_media_type(data), "digest": str(digest), "size": len(data)}
-        archive.add_image(str(name), descriptor, self._save(name.repository, digest, data, archive))
+        archive.add_image(str(name), descriptor, self._save(name.repository, digest, data, archive, {}))
 
-    def _save(self, repository: Repository, digest: Digest, data: bytes, archive: ArchiveWriter) -> Manifest | None:
-        """Write a manifest and all that it lists. Returns the image manifest for this machine, or else the first."""
+    def _save(
+        self,
+        repository: Repository,
+        digest: Digest,
+        data: bytes,
+        archive: ArchiveWriter,
+        saved: dict[Digest, Manifest | None],
+    ) -> Manifest | None:
+        """Write a manifest and all that it lists. Returns the image manifest for this machine, or else the first.
+
+        `saved` has that result for each manifest that was written, since indexes may list one many times.
+        """
         if not digest.matches(data):
             raise RegistryError(f"{digest} arrived incomplete or with wrong bytes; try again")
         manifest = Manifest.parse(data)
@@ -100,9 +110,11 @@ class RegistryClient:
         for part in manifest.parts:
             path = f"/v2/{repository}/{part.kind.value}/{part.digest}"
             if part.kind is Kind.MANIFEST:
-                with self._send("GET", path) as response:
-                    child = response.read(MANIFEST_BYTES_MAX)
-                children.append(self._save(repository, part.digest, child, archive))
+                if part.digest not in saved:
+                    with self._send("GET", path) as response:
+                        child = response.read(MANIFEST_BYTES_MAX)
+                    saved[part.digest] = self._save(repository, part.digest, child, archive, saved)
+                children.append(saved[part.digest])
             elif part.digest not in archive and (not part.foreign or self._exists(path)):
                 with self._send("GET", path) as response:
                     archive.add_blob(part.digest, part.size, response)

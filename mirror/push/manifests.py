@@ -26,6 +26,8 @@ from mirror.oci import (
     manifest_media_type,
 )
 
+OBJECTS_MAX: Final = 4096
+"""Manifests and blobs of one image, for all of its platforms."""
 _FIELDS: Final = frozenset({"config", "layers", "manifests", "digest", "mediatype", "urls"})
 _INDEXES: Final = (OCI_INDEX, DOCKER_LIST)
 

@@ -17,7 +17,7 @@ from mirror.errors import CorruptError, NotFoundError, SourceError, UnavailableE
 from mirror.oci import Kind, Tag
 from mirror.push.catalog import Catalog, Record, Report, State, object_key
 from mirror.push.directory import NoSpaceError
-from mirror.push.manifests import InvalidManifestError, Manifest
+from mirror.push.manifests import OBJECTS_MAX, InvalidManifestError, Manifest
 from mirror.push.placement import Placement
 
 if TYPE_CHECKING:
@@ -34,8 +34,6 @@ REPAIRS_AT_ONCE: Final = 2
 """Images that this node copies at a time. Offers are not counted, because a client waits for them."""
 SOURCES_MAX: Final = 3
 """How many holders are tried for a blob that breaks off or has wrong bytes."""
-OBJECTS_MAX: Final = 4096
-"""Manifests and blobs of one image, for all of its platforms."""
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
 

@@ -22,7 +22,7 @@ from mirror.push.catalog import Name, Record, Report, State
 from mirror.push.client import RegistryClient, RegistryError
 from mirror.push.manifests import InvalidManifestError, Manifest
 from mirror.settings.settings import Settings
-from tests.unit.push.agents import APP, agents, descriptor, manifest
+from tests.unit.push.agents import APP, agents, descriptor, index, manifest
 
 BASE, TOP = (random.Random(seed).randbytes(3000) for seed in (1, 2))
 
@@ -277,3 +277,29 @@ def test_the_token_command_needs_a_secret_or_the_token(tmp_path):
 
     assert "--secret-file" in token().stderr
     assert token(SKVALLER_PUSH_TOKEN="skvaller-push-1\r\n").stdout == "skvaller-push-1\n"
+
+
+def nested_repeats(times: int) -> list[bytes]:
+    """An image in six indexes, each of which lists the one before it so many times."""
+    manifests = [manifest(BASE)]
+    for _ in range(6):
+        manifests.append(index(*[manifests[-1]] * times))
+    return manifests
+
+
+def test_an_archive_whose_indexes_repeat_each_other_is_refused_quickly():
+    *inner, root = nested_repeats(50)
+    with pytest.raises(ArchiveError, match="lists more than 4096 manifests"):
+        read(tar(layout({"app:dev": root}, BASE, *inner)))
+
+
+async def test_save_reads_each_manifest_once_however_often_it_is_listed(tmp_path):
+    first, *indexes = manifests = nested_repeats(50)
+    async with agents(tmp_path) as (agent,):
+        assert (await agent.push(str(Digest.of(first)), BASE)).status == 201
+        for data in indexes:
+            reference = "dev" if data is indexes[-1] else Digest.of(data)
+            assert (await agent.send("PUT", f"{APP}/manifests/{reference}", data)).status == 201
+        assert await agent.command("save", "app:dev", "-o", tmp_path / "saved.tar") == 0
+    with tarfile.open(tmp_path / "saved.tar") as saved:
+        assert {f"blobs/sha256/{Digest.of(each).hex}" for each in manifests} <= set(saved.getnames())
