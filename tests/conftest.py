@@ -8,9 +8,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 import uvloop
+from hypothesis import settings
 
 # gRPC's handlers at a fork crash the child, now and then, before it becomes the program that a test starts.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
+
+# Hypothesis fails an example that takes 0.2 s, which any example does when the machine pauses.
+settings.register_profile("no-deadline", settings.default, deadline=None)
+settings.load_profile("no-deadline")
 
 if TYPE_CHECKING:
     import asyncio

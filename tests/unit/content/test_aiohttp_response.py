@@ -25,9 +25,9 @@ async def drip(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     """Answer as over a slow link."""
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(DATA))
     for start in range(0, len(DATA), PART):
+        await asyncio.sleep(0.002)  # not after the last part: the test may have ended by then
         writer.write(DATA[start : start + PART])
         await writer.drain()
-        await asyncio.sleep(0.002)
     writer.close()
 
 

@@ -117,7 +117,10 @@ async def test_the_uploader_hears_the_rate_and_the_position_and_is_only_slow():
         assert not (await read_for(content, 5)).hopeless
     positions, rates = zip(*heard, strict=True)
     assert 10**9 < positions[0] < positions[1] < positions[2] == positions[-1]
-    assert all(500_000 < rate < 20_000_000 for rate in (*rates, health.pace))
+    came = [after - before for before, after in itertools.pairwise((10**9, *positions))]
+    assert all(0 < rate <= size / QUICK.rate_s for rate, size in zip(rates, came, strict=True))
+    assert max(rates) > 500_000, "a pause of this process lowers only one of them"
+    assert min(rates) <= health.pace <= max(rates)
 
 
 async def test_a_closed_download_is_no_longer_watched():
