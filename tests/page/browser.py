@@ -77,6 +77,9 @@ async def visiting(url: str, view: str = "", width: int = 1360, height: int = 86
             await page.goto(f"{url}/-/#{view}")
             await visit.until("document.getElementById('tiles').children.length > 0")
             yield visit
+        except Exception as error:
+            error.add_note(f"the browser reported: {visit.complaints}")
+            raise
         finally:
             await browser.close()
     assert visit.foreign == []
