@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import time
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
 START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 10.0
@@ -95,6 +96,11 @@ class Process:
     def pause(self) -> None:
         """Let it hang: alive, its sockets open, and silent."""
         self._signal(signal.SIGSTOP)
+        # All threads go on until one of them gets a core and takes the signal. That one stops the others, then itself.
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        while (states := self._thread_states()) and states.isdisjoint("TZ"):
+            assert time.monotonic() < deadline, f"{self.name} does not stop: {states}"
+            time.sleep(0.001)
 
     def resume(self) -> None:
         """Let it go on after `pause`."""
@@ -103,6 +109,14 @@ class Process:
     def log(self) -> str:
         """All that it wrote, in all its runs."""
         return self._log.read_text(errors="replace") if self._log.exists() else ""
+
+    def _thread_states(self) -> set[str]:
+        states = set()
+        with suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
+            for task in Path(f"/proc/{self.pid}/task").iterdir():
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    states.add((task / "stat").read_text().rpartition(")")[2].split()[0])
+        return states
 
     def _signal(self, number: signal.Signals) -> None:
         assert self._process is not None, f"{self.name} was never started"
