@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
-from tests.integration.agents import Agent, all_see_image, eventually, start_agents
+from tests.integration.agents import all_see_image, eventually, start_agents
 from tests.lab import Lab
 
 MEGABYTE = 1_000_000
-
-
-async def ask(agent: Agent, question: str) -> Any:
-    """What the local API answers."""
-    return json.loads((await agent.probe(f"-/api/{question}")).removesuffix("200"))
 
 
 async def test_a_node_without_images_tells_those_of_the_others_and_what_was_saved(lab: Lab) -> None:
@@ -24,7 +16,7 @@ async def test_a_node_without_images_tells_those_of_the_others_and_what_was_save
     await nodes[0].pull(image.name, via="ctr")  # with the manifests for the other architecture
 
     async def listed(on: int) -> bool:
-        rows = (await ask(agents[2], "images"))["images"]
+        rows = (await agents[2].ask("images"))["images"]
         assert [row["name"] for row in rows] in ([], [image.name])
         return bool(rows) and rows[0]["nodes"] == on and rows[0]["size"] is not None
 
@@ -32,11 +24,11 @@ async def test_a_node_without_images_tells_those_of_the_others_and_what_was_save
     await all_see_image(agents, image, "n1")
     await nodes[1].pull(image.name, via="cri")
     await eventually(lambda: listed(2), 20)
-    (row,) = (await ask(agents[2], "images"))["images"]
+    (row,) = (await agents[2].ask("images"))["images"]
     assert image.size() < row["size"] < image.size() + 10_000, "the layers and the configuration"
     assert not row["here"]
 
-    savings = await ask(agents[2], "savings")
+    savings = await agents[2].ask("savings")
     assert savings["told"] == 3
     assert savings["here"]["saved_bytes"] == savings["here"]["pulls"] == 0
     assert image.size() <= savings["cluster"]["saved_bytes"] < 1.1 * image.size()
