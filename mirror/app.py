@@ -101,7 +101,7 @@ from mirror.prefetch.layout_puller import LayoutPuller
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pods import Lookups, PodPulls
 from mirror.prefetch.public import PublicImages
-from mirror.prefetch.questions import answer_members
+from mirror.prefetch.questions import answer_members, nothing_pushed
 from mirror.prefetch.rollout import Rollouts
 from mirror.prefetch.wish import Source as WishSource
 from mirror.prefetch.wish import Wishes
@@ -388,7 +388,8 @@ async def create_servers(
     if sources.push and later is not None and before_leaving is not None:
         later.append(sources.push.run)
         before_leaving.append(sources.push.hand_over)
-    prefetching = Prefetching(node, sources.wishes, sources.rollouts, lambda: automatic.joined)
+    pushed = sources.push.digest_of_tag if sources.push else nothing_pushed
+    prefetching = Prefetching(node, sources.wishes, sources.rollouts, lambda: automatic.joined, pushed)
     shown = what_is_shown(agent, sources, prefetching)
     servers = [*create_client_ports(agent, sources, shown, prefetching), create_peer_port(agent, sources)]
     if settings.job_registries:
@@ -435,7 +436,8 @@ async def create_sources(stack: AsyncExitStack, agent: Agent) -> Sources:
     pace = Pace(transfers.ahead, time.monotonic, ranking.health)
     coordinator = Coordinator(cluster.alive, pace, time.monotonic, ranking.health)
     wishes = Wishes(time.monotonic)
-    agent.node.answer_with(answer_members(wishes, answer_batches(coordinator.answer)))
+    pushed = push.digest_of_tag if push else nothing_pushed
+    agent.node.answer_with(answer_members(wishes, answer_batches(coordinator.answer), pushed))
     paths = peers.paths
     members = Batches(agent.node, cluster.takes_batches)
     stack.push_async_callback(members.aclose)
@@ -652,7 +654,7 @@ def create_prefetching(
         open_stager,
         public_images(agent, sources).check_rules,
         agent.guard,
-        lambda registry: sources.push is not None and registry in sources.push.registries,
+        lambda image: sources.push is not None and sources.push.digest_of_tag(image) is not None,
     )
     tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [
         Worker(wishes, open_puller, around).run,

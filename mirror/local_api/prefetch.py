@@ -33,7 +33,7 @@ from mirror.local_api.caller import read_caller
 from mirror.local_api.control import careful
 from mirror.local_api.routes import as_json
 from mirror.oci import image_name
-from mirror.prefetch.questions import Report, read_reports, write_question
+from mirror.prefetch.questions import Report, nothing_pushed, read_reports, write_question
 from mirror.prefetch.rollout import Rollout
 from mirror.prefetch.wish import WISHES_MAX
 
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from gossip import Member, Node
+    from mirror.prefetch.questions import PushedDigest
     from mirror.prefetch.rollout import Rollouts
     from mirror.prefetch.wish import Wishes
 
@@ -64,7 +65,15 @@ class Prefetching:
     `joined` tells whether a new node has what it is to have before it takes pods.
     """
 
-    def __init__(self, node: Node, wishes: Wishes, rollouts: Rollouts, joined: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        wishes: Wishes,
+        rollouts: Rollouts,
+        joined: Callable[[], bool],
+        pushed: PushedDigest = nothing_pushed,
+    ) -> None:
+        self._pushed = pushed
         self._node = node
         self._wishes = wishes
         self._rollouts = rollouts
@@ -117,6 +126,7 @@ class Prefetching:
             members,
             at_once=read_parallelism(query.get("parallelism", "100%"), len(members)),
             timeout_s=_read_timeout(query.get("timeout_s")),
+            pushed=self._pushed,
         )
         self._rollouts.start(rollout)
         return rollout.view()

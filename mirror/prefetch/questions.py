@@ -2,6 +2,9 @@
 
 A question names images, and says whether they are wished for or only asked about; none means all that the node knows
 of. The answer is a report of each image. No credentials are in either. Whoever can ask has the cluster secret.
+
+A wish for a pushed tag comes with the digest that the tag means to the asker. A node leaves the tag out of its answer
+while a pull might still give another build, and is then asked again.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from mirror.prefetch.wish import Status, Wishes
+
+    PushedDigest = Callable[[str], str | None]
+    """What a pushed tag means on this node: a digest, or "" if it is unknown. None for any other image."""
 
 WORD: Final = b"prefetch "
 """What a question begins with."""
@@ -56,10 +62,15 @@ class Report:
         )
 
 
-def write_question(images: Sequence[str], *, wish: bool) -> bytes:
+def nothing_pushed(_image: str) -> None:
+    """The `PushedDigest` of an agent that accepts no pushes."""
+
+
+def write_question(images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed) -> bytes:
     """A question about images; at most `WISHES_MAX`."""
     assert len(images) <= WISHES_MAX
-    return WORD + orjson.dumps({"images": list(images), "wish": wish})
+    digests = [pushed(image) for image in images] if wish else []
+    return WORD + orjson.dumps({"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {}))
 
 
 def read_reports(data: bytes) -> list[Report]:
@@ -88,11 +99,18 @@ def _read_report(fields: Any) -> Report:
     )
 
 
-def answer_members(wishes: Wishes, others: Callable[[str, bytes], bytes]) -> Callable[[str, bytes], bytes]:
+def answer_members(
+    wishes: Wishes, others: Callable[[str, bytes], bytes], pushed: PushedDigest = nothing_pushed
+) -> Callable[[str, bytes], bytes]:
     """Answers the questions of members about prefetching; `others` answers all other ones.
 
     It is given who asks and what; a ValueError leaves a question without an answer.
     """
+
+    def is_ready(image: str, digest: object) -> bool:
+        """Whether a wish would get this build. It would join a running pull, which may have resolved the tag before."""
+        status = wishes.get(image)
+        return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))
 
     def answer(member: str, question: bytes) -> bytes:
         if not question.startswith(WORD):
@@ -108,7 +126,9 @@ def answer_members(wishes: Wishes, others: Callable[[str, bytes], bytes]) -> Cal
             latest = sorted(wishes.all(), key=lambda each: (each.ended, -each.since))
             reports = [Report.of(each) for each in latest[:REPORTS_MAX]]
         elif document.get("wish") is True:
-            reports = [_wished(wishes, image, member) for image in images]
+            digests = document.get("digests")
+            meant = dict(zip(images, digests, strict=False)) if isinstance(digests, list) else {}
+            reports = [_wished(wishes, image, member) for image in images if is_ready(image, meant.get(image))]
         else:
             reports = [Report.of(status) for image in images if (status := wishes.get(image))]
         return orjson.dumps([asdict(each) for each in reports])

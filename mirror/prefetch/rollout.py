@@ -10,19 +10,20 @@ import asyncio
 import itertools
 import time
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from gossip import UnansweredError
 from mirror.cluster.uses import PLATFORM
-from mirror.prefetch.questions import Report, read_reports, write_question
+from mirror.prefetch.questions import Report, nothing_pushed, read_reports, write_question
 from mirror.prefetch.wish import State
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from gossip import Member
+    from mirror.prefetch.questions import PushedDigest
 
     Ask = Callable[[str, bytes, float], Awaitable[bytes]]
 
@@ -36,6 +37,8 @@ RUNNING_MAX: Final = 8
 KEPT_MAX: Final = 8
 """Rollouts that are remembered."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
+KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
+LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
 
 
 class Progress(Enum):
@@ -69,12 +72,20 @@ class Rollout:
     """Images for nodes: `at_once` nodes at a time, and `timeout_s` for all. `ask` is `gossip.Node.ask`."""
 
     def __init__(
-        self, ask: Ask, images: Sequence[str], members: Sequence[Member], *, at_once: int, timeout_s: float
+        self,
+        ask: Ask,
+        images: Sequence[str],
+        members: Sequence[Member],
+        *,
+        at_once: int,
+        timeout_s: float,
+        pushed: PushedDigest = nothing_pushed,
     ) -> None:
         assert images
         assert at_once > 0
         self.number = 0
         self._ask = ask
+        self._pushed = pushed
         self._images = tuple(images)
         self._at_once = at_once
         self._timeout_s = timeout_s
@@ -111,10 +122,9 @@ class Rollout:
         missing = [image for image in self._images if image not in node.reports]
         async with self._slots:
             try:
-                answer = await self._ask(
-                    node.name, write_question(missing or self._images, wish=bool(missing)), ANSWER_S_MAX
-                )
-                reports = {each.image: each for each in read_reports(answer)}
+                question = write_question(missing or self._images, wish=bool(missing), pushed=self._pushed)
+                answer = await self._ask(node.name, question, ANSWER_S_MAX)
+                reports = {each.image: self._checked(each) for each in read_reports(answer)}
             except UnansweredError:
                 node.progress, node.reason = Progress.WORKING, "it does not answer"
                 return
@@ -123,9 +133,8 @@ class Rollout:
                 return
         # What a node that restarted does not know any more it is told in the next turn.
         node.reports = (node.reports if missing else {}) | reports
-        node.reason = ""
         if len(node.reports) < len(self._images):
-            node.progress = Progress.WORKING
+            node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if missing else ""
             return
         failed = [each for each in node.reports.values() if each.state is State.FAILED]
         if all(each.state in {State.PRESENT, State.DONE, State.FAILED} for each in node.reports.values()):
@@ -135,6 +144,12 @@ class Rollout:
         many = len(self._images) > 1
         waits = [each for each in node.reports.values() if each.state is State.WAITING and each.reason]
         node.reason = "; ".join(f"{each.image}: {each.reason}" if many else each.reason for each in failed or waits)
+
+    def _checked(self, report: Report) -> Report:
+        """A pushed tag that a node had before may be any build. Agents of 0.2.0 do not pull it again."""
+        if report.state is State.PRESENT and self._pushed(report.image):
+            return replace(report, state=State.FAILED, reason=KEEPS_OLD_BUILD)
+        return report
 
     def view(self) -> dict[str, Any]:
         """All of it for people and programs."""

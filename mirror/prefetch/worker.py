@@ -115,7 +115,7 @@ class Surroundings:
     `mirroring` every node would go to the registry by itself. `end_unread` stops the agent from fetching objects of a
     registry that nobody reads any more. Without `open_stager`, only images that can be pulled are fetched.
     `check_rules` raises `mirror.errors.SourceError` for an image that must not even be staged. `is_pushed` says whether
-    a registry's name takes pushes.
+    an image's name is a pushed tag.
     """
 
     pods: PodPulls
@@ -128,7 +128,7 @@ class Surroundings:
     open_stager: Callable[[], Awaitable[Stager]] | None = None
     check_rules: Callable[[Repository, Reference], None] = lambda _repository, _reference: None
     guard: DiskGuard = field(default_factory=DiskGuard)
-    is_pushed: Callable[[str], bool] = lambda _registry: False
+    is_pushed: Callable[[str], bool] = lambda _image: False
 
 
 class _GaveWayError(Exception):
@@ -288,9 +288,7 @@ class Worker:
 
     def _may_have_moved(self, status: Status) -> bool:
         """Whether a command names a pushed tag. Builds reuse those, and a pull of an unchanged one costs nothing."""
-        repository, reference = parse_image_name(status.image)
-        is_tag = not isinstance(reference, Digest)
-        return is_tag and Source.COMMAND in status.sources and self._around.is_pushed(repository.registry)
+        return Source.COMMAND in status.sources and self._around.is_pushed(status.image)
 
     async def _wait_for_pods(self, image: str, seconds: float) -> None:
         self._wishes.waits(image, "a pod pulls an image")

@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.cluster.uses import PLATFORM
-from mirror.oci import Repository
+from mirror.oci import Repository, Tag, parse_image_name
 from mirror.push.api import PushApi
-from mirror.push.catalog import object_key
+from mirror.push.catalog import Name, object_key
 from mirror.push.directory import Directory
 from mirror.push.drain import DrainApi
 from mirror.push.names import REGISTRY, Names
@@ -123,6 +123,15 @@ class PushService:
     def for_peers(self, others: Source) -> ForPeers:
         """What the peer port serves: this node's copies, and `others`."""
         return ForPeers(self._images, others)
+
+    def digest_of_tag(self, image: str) -> str | None:
+        """What a pushed tag means on this node: a digest, or "" if it is unknown. None for any other image."""
+        named, tag = parse_image_name(image)
+        repository = self.registries.find(named)
+        if repository is None or not isinstance(tag, Tag):
+            return None
+        record = self._replicator.catalog.find(self._images.repositories.recorded_as(Name(repository, tag)))
+        return str(record.digest) if record else ""
 
     async def answer(self, _query: object) -> dict[str, Any]:
         """The local API's list of pushed images."""

@@ -12,8 +12,9 @@ from gossip.wire.messages import QUESTION_BYTES_MAX
 from mirror.cluster.uses import PLATFORM
 from mirror.prefetch import rollout as rollout_module
 from mirror.prefetch.questions import WORD, answer_members, read_reports, write_question
-from mirror.prefetch.rollout import TOO_OLD, Rollout, Rollouts
+from mirror.prefetch.rollout import KEEPS_OLD_BUILD, LACKS_NEW_BUILD, TOO_OLD, Rollout, Rollouts
 from mirror.prefetch.wish import WISHES_MAX, Source, State, Wish, Wishes
+from tests.waiting import until
 
 IMAGE = "registry.test/lib/app:v1"
 
@@ -27,19 +28,22 @@ class Nodes:
 
     def __init__(self, *names):
         self.wishes = {name: Wishes(lambda: 0.0) for name in names}
+        self.pushed = {name: {} for name in (*names, "leader")}
         self.silent = set()
         self.most = 0
 
     async def ask(self, name, payload, _timeout_s):
         if name in self.silent:
             raise UnansweredError("it is silent")
-        answer = answer_members(self.wishes[name], lambda *_: b"")("leader", payload)
+        answer = answer_members(self.wishes[name], lambda *_: b"", self.pushed[name].get)("leader", payload)
         self.most = max(self.most, sum(each.open() > 0 for each in self.wishes.values()))
         return answer
 
     def rollout(self, *members, at_once=100, timeout_s=5.0, images=(IMAGE,)):
         members = members or [member(name) for name in self.wishes]
-        return Rollout(self.ask, images, members, at_once=at_once, timeout_s=timeout_s)
+        return Rollout(
+            self.ask, images, members, at_once=at_once, timeout_s=timeout_s, pushed=self.pushed["leader"].get
+        )
 
 
 @pytest.fixture(autouse=True)
@@ -182,3 +186,30 @@ def test_nonsense_is_no_question_and_wishes_for_nothing(question):
 def test_nonsense_is_no_answer(report):
     with pytest.raises(ValueError):  # noqa: PT011
         read_reports(orjson.dumps([report]))
+
+
+async def test_a_node_counts_for_a_pushed_tag_only_if_it_pulled_the_last_push():
+    nodes = Nodes("informed", "delayed", "cut off", "pulling", "old")
+    for name, pushed in nodes.pushed.items():
+        pushed[IMAGE] = "first" if name in {"delayed", "cut off"} else "second"
+    nodes.wishes["pulling"].add(Wish(IMAGE, Source.COMMAND))
+    nodes.wishes["pulling"].pulls(IMAGE)
+    pulled, ask = {}, nodes.ask
+
+    async def ask_and_go_on(name, *arguments):
+        answer, wishes = await ask(name, *arguments), nodes.wishes[name]
+        if wishes.next():
+            pulled[name] = nodes.pushed[name][IMAGE]
+        wishes.ends(IMAGE, seconds=None if name == "old" else 1.0)
+        if name == "delayed":
+            nodes.pushed[name][IMAGE] = "second"
+        return answer
+
+    nodes.ask = ask_and_go_on
+    rollout = nodes.rollout(timeout_s=60.0)
+    running = asyncio.create_task(rollout.run())
+    await until(lambda: sum(state in {"done", "failed"} for state, _ in states(rollout).values()) >= 4)
+    running.cancel()
+    done = dict.fromkeys(("informed", "delayed", "pulling"), ("done", ""))
+    assert states(rollout) == done | {"cut off": ("working", LACKS_NEW_BUILD), "old": ("failed", KEEPS_OLD_BUILD)}
+    assert [pulled.get(name) for name in done] == ["second"] * 3

@@ -147,7 +147,7 @@ class Scene:
             self.open_stager,
             self.check_rules,
             self.guard,
-            "skvaller.internal".__eq__,
+            "skvaller.internal/app:dev".__eq__,
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, around).run())
         try:
