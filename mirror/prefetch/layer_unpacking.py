@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Layer, Unpacker
 
 STALL_S: Final = 20.0
-"""A pod stops waiting for a layer whose snapshot has not grown for so long."""
+"""A pod stops waiting for a layer whose snapshot has not grown for so long, unless it may still be being flushed."""
+FLUSH_BYTES_PER_S_MIN: Final = 25_000_000
+"""A slow disk's speed. A snapshot does not grow while it is flushed, which can take minutes for many gigabytes."""
 
 
 class LayerUnpacking:
@@ -64,11 +66,12 @@ class LayerUnpacking:
         await self._control.awaited.wait()
         locking = asyncio.ensure_future(lock_config())
         try:
-            before, usage = None, await self._unpacker.usage()
-            while usage != before:
+            usage, stalled_s = await self._unpacker.usage(), 0.0
+            while stalled_s <= usage.size / FLUSH_BYTES_PER_S_MIN:
                 await asyncio.sleep(STALL_S)
                 before, usage = usage, await self._unpacker.usage()
+                stalled_s = stalled_s + STALL_S if usage == before else 0.0
         finally:
             locking.cancel()
             await asyncio.gather(locking, return_exceptions=True)
-        raise UnavailableError(f"containerd has unpacked nothing for {STALL_S:g} s, so the pod's own pull continues")
+        raise UnavailableError(f"containerd has unpacked nothing for {stalled_s:g} s, so the pod's own pull continues")

@@ -71,6 +71,13 @@ class Layer(NamedTuple):
     chain_id: str
 
 
+class Usage(NamedTuple):
+    """The bytes and inodes of a snapshot."""
+
+    size: int
+    inodes: int
+
+
 class Unpacker:
     """One connection to a namespace of a containerd. Made by `connect`."""
 
@@ -143,12 +150,12 @@ class Unpacker:
         if applied.applied.digest != layer.diff_id:  # or an image could plant its files under another image's name
             raise BadLayerError(f"layer {layer.descriptor.digest} does not match the image's configuration")
 
-    async def usage(self) -> tuple[int, int]:
-        """The bytes and inodes that the running `unpack_layer` has written so far. containerd counts them anew."""
+    async def usage(self) -> Usage:
+        """What the running `unpack_layer` has written so far. containerd counts it anew."""
         if self._active is None:
-            return 0, 0
+            return Usage(0, 0)
         usage = await self._call("snapshots.v1.Snapshots/Usage", self._active, api.UsageResponse, fine=_MISSING)
-        return usage.size, usage.inodes
+        return Usage(usage.size, usage.inodes)
 
     async def refer(self, digest: Digest, references: Mapping[str, str]) -> None:
         """Make garbage collection keep other things as long as it keeps an object.
