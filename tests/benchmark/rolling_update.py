@@ -6,7 +6,8 @@
 Real containerds and agents. Each node runs an old image. As for a DaemonSet, one node after the other removes that
 container, pulls the new image through the CRI and runs it. The next node begins at once, as Kubernetes does by default.
 The clock runs from the start of the pull until the container has imported its first packages. Baseline: the same agents
-without the setting, so that later nodes get the image from a neighbor. The two take turns.
+without the setting, so that later nodes get the image from a neighbor. The two take turns. The container's start is
+shown apart from the pull, because it bounds the gain.
 
 The new image is made of real files: this machine's Python with its libraries, and packages from PyPI. It shares no
 layer with the old one, as after an update of the base image. It is built once and cached. `--packages numpy` makes a
@@ -25,14 +26,14 @@ import itertools
 import os
 import re
 import shutil
-import statistics
 import subprocess
 import sys
 import sysconfig
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
+from statistics import median
+from typing import TYPE_CHECKING, NamedTuple
 
 from mirror.demo.image_builder import build_image
 from mirror.oci import Descriptor, Digest
@@ -62,6 +63,13 @@ START_S_MAX = 900.0
 WAYS = {False: "baseline", True: "following"}
 
 
+class Wait(NamedTuple):
+    """What a pod waits for. With following, `pull_s` is the rest of the staging; no prefetching shortens `start_s`."""
+
+    pull_s: float
+    start_s: float
+
+
 async def main(options: argparse.Namespace) -> None:
     image = await asyncio.to_thread(python_image, options.packages)
     link = f"{options.registry_mbit} Mbit/s" if options.registry_mbit else "no limit"
@@ -71,25 +79,30 @@ async def main(options: argparse.Namespace) -> None:
     for kind in options.images:
         first, later, most_copies = {False: [], True: []}, {False: [], True: []}, 0.0
         for number, follow in itertools.product(range(1, options.runs + 1), (False, True)):
-            seconds, copies = await update(options, image, LOGIN if kind == "private" else None, follow=follow)
-            times = ", ".join(f"{each:.1f}" for each in seconds)
-            print(f"{kind} image, run {number}, {WAYS[follow]}: pods started after {times} s", flush=True)
-            first[follow].append(seconds[0])
-            later[follow].append(statistics.median(seconds[1:]))
+            pods, copies = await update(options, image, LOGIN if kind == "private" else None, follow=follow)
+            times = ", ".join(f"{each.pull_s:.1f} + {each.start_s:.1f}" for each in pods)
+            print(f"{kind} image, run {number}, {WAYS[follow]}: pull + container start: {times} s", flush=True)
+            first[follow].append(pods[0])
+            later[follow].append(sorted(pods[1:], key=sum)[(len(pods) - 1) // 2])
             most_copies = max(most_copies, copies)
         for follow, way in WAYS.items():
-            figure(f"{kind} image, {way}: first pod, median", statistics.median(first[follow]), "s")
-            figure(f"{kind} image, {way}: later pods, median", statistics.median(later[follow]), "s")
-        sooner = [without / with_it for without, with_it in zip(later[False], later[True], strict=True)]
+            figure(f"{kind} image, {way}: first pod, median", median(map(sum, first[follow])), "s")
+            figure(f"{kind} image, {way}: later pods, median", median(map(sum, later[follow])), "s")
+            figure("  their pull, median", median(each.pull_s for each in later[follow]), "s")
+            figure("  their container start, median", median(each.start_s for each in later[follow]), "s")
+        pairs = list(zip(later[False], later[True], strict=True))
+        sooner = [sum(without) / sum(with_it) for without, with_it in pairs]
+        bounds = [sum(without) / with_it.start_s for without, with_it in pairs]
         figure(f"{kind} image: times sooner, worst run (goal {SOONER_MIN})", min(sooner), "")
-        figure(f"{kind} image: times sooner, median (goal {MEDIAN_SOONER_MIN})", statistics.median(sooner), "")
+        figure(f"{kind} image: times sooner, median (goal {MEDIAN_SOONER_MIN})", median(sooner), "")
+        figure(f"{kind} image: times sooner if the pull took no time, median", median(bounds), "")
         figure(f"{kind} image: copies from the registry, at most", most_copies, "", 1.05)
 
 
 async def update(
     options: argparse.Namespace, image: Image, login: Login | None, *, follow: bool
-) -> tuple[list[float], float]:
-    """Update a fresh cluster. Returns the seconds of each pod, and the copies that left the registry."""
+) -> tuple[list[Wait], float]:
+    """Update a fresh cluster. Returns how long each pod waited, and the copies that left the registry."""
     auth = (login.username, login.password) if login else None
     async with Lab.open() as lab, AsyncExitStack() as stack:
         await publish_pause(await lab.add_registry(), lab.directory / "pause")
@@ -107,15 +120,15 @@ async def update(
                 await limit_registry(lab, node, options.registry_mbit)
         await asyncio.to_thread(os.sync)  # or the first layer that is flushed pays for the set-up
         registry.forget()
-        seconds = []
+        waits = []
         for node, (made, container) in zip(nodes, running, strict=True):
-            await asyncio.sleep(options.pause if seconds else 0)
+            await asyncio.sleep(options.pause if waits else 0)
             await call(node, "RemoveContainer", container)
-            began_at = time.monotonic()
-            await node.pull(new, auth=auth, timeout_s=START_S_MAX)
+            pull_s = await node.pull(new, auth=auth, timeout_s=START_S_MAX)
+            pulled_at = time.monotonic()
             await first_work(node, made, new, options.packages[:IMPORTED])
-            seconds.append(time.monotonic() - began_at)
-        return seconds, registry.bytes_sent() / image.size()
+            waits.append(Wait(pull_s, time.monotonic() - pulled_at))
+        return waits, registry.bytes_sent() / image.size()
 
 
 async def limit_registry(lab: Lab, node: Node, mbit: int) -> None:
