@@ -98,6 +98,7 @@ from mirror.prefetch.docker_puller import DockerPuller, watch_containers
 from mirror.prefetch.in_use import ImagesInUse
 from mirror.prefetch.layers import Layers
 from mirror.prefetch.layout_puller import LayoutPuller
+from mirror.prefetch.leaders import Leaders
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pods import Lookups, PodPulls
 from mirror.prefetch.public import PublicImages
@@ -615,7 +616,8 @@ def create_prefetching(
     sources.pods.named = following.pulls
 
     async def open_stager() -> Stager:
-        patient = OwnClient(url, sources.upstream.token, following.await_holder)
+        leaders = Leaders(agent.cluster.roster, sources.parts.of, sources.watch.part_of, settings.spool_bytes_max)
+        patient = OwnClient(url, sources.upstream.token, partial(following.await_holder, leaders=leaders))
         if settings.store != CONTAINERD:
             return LayoutPuller(patient, store, settings.layout_dir, partial(meaning, agent))
         staging = await in_thread_or_here(import_module, "mirror.prefetch.staging")

@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
 from mirror.cluster.keys import Use, content_key
 from mirror.cluster.updates import ClusterUpdates
 from mirror.errors import NotFoundError
-from mirror.oci import Digest, parse_image_name
+from mirror.oci import Digest, Kind, parse_image_name
 from mirror.prefetch.detection import Detector
 from mirror.prefetch.guesses import Guesses, Outcome
+from mirror.prefetch.leaders import Download
 from mirror.prefetch.wish import Source, State, Wish
 from mirror.ticks import to_tick
 
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from mirror.content.source import Request
     from mirror.oci import Reference, Repository
     from mirror.prefetch.guesses import Guess
+    from mirror.prefetch.leaders import Leaders
     from mirror.prefetch.vetting import Vetting
     from mirror.prefetch.wish import Wishes
 
@@ -39,8 +40,11 @@ LOOK_S: Final = 0.5
 """How soon an announced update is noticed."""
 SWITCHED_OFF_S: Final = 2.0
 HOLDER_S_MAX: Final = 60.0
-"""How long a request waits until some node has the object."""
+"""How long a request waits for an object that no node has or downloads."""
 HOLDER_LOOK_S: Final = 0.05
+ASK_S_MIN: Final = 0.1
+ASK_S_MAX: Final = 10.0
+"""The pause between two questions about a blob's leader doubles up to this, because all followers ask the same node."""
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -125,19 +129,25 @@ class Following:
         guess = self._guesses.latest(image)
         return None if guess is None or guess.outcome is Outcome.HIT else guess.outcome is Outcome.OPEN
 
-    async def await_holder(self, request: Request) -> None:
-        """Wait until some node has an object, if the first node of a rollout may still be downloading it.
+    async def await_holder(self, request: Request, leaders: Leaders | None = None) -> None:
+        """Wait until some node can serve an object, if the first node of a rollout may still be downloading it.
 
         This node has no credentials. If it asked too early, it could be chosen to fetch the object from the registry
-        for all nodes, and the first pod would wait for it to be refused.
+        for all nodes, and the first pod would wait for it to be refused. With `leaders`, a blob in flight counts too.
         """
-        key = content_key(request.digest)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOLDER_S_MAX):
-                while not (self._node.holds(key) or self._node.holders(key, 1)):
-                    if not self._guesses.may_be_arriving(request.repository, self._clock()):
-                        return
-                    await asyncio.sleep(HOLDER_LOOK_S)
+        key, repository = content_key(request.digest), request.repository
+        ask_at, pause_s, until = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
+        while not (self._node.holds(key) or self._node.holders(key, 1)):
+            if self._clock() >= until or not self._guesses.may_be_arriving(repository, self._clock()):
+                return
+            if leaders and request.kind is Kind.BLOB and self._clock() >= ask_at:
+                download = await leaders.download(repository.registry, request.digest)
+                if download is Download.SHARED:
+                    return
+                if download is Download.TOO_LARGE:
+                    until = self._clock() + HOLDER_S_MAX
+                ask_at, pause_s = self._clock() + pause_s, min(2 * pause_s, ASK_S_MAX)
+            await asyncio.sleep(HOLDER_LOOK_S)
 
     def _covers(self, use: Use) -> bool:
         if not (patterns := self._repositories()):

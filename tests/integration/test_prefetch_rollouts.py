@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.benchmark.rolling_update import limit_registry
 from tests.integration.agents import ROUTER_PORT, Agent, all_met
 from tests.integration.test_prefetch import WITHIN_S, has, leases, staged, write
 from tests.lab import Login, PullError
 from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.process import run
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -22,6 +24,14 @@ pytestmark = pytest.mark.timeout(300)
 LOGIN = Login("ann", "secret")
 AUTH = (LOGIN.username, LOGIN.password)
 IMPATIENT = (sys.executable, "-m", "tests.integration.impatient")
+
+
+def downloading(node):
+    """The bytes of the objects that a node's containerd has not committed yet."""
+    try:
+        return sum(each.stat().st_size for each in node.content_dir.glob("ingest/*/data"))
+    except FileNotFoundError:  # one was just committed
+        return 0
 
 
 async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_their_pod_pulls_it(lab: Lab) -> None:
@@ -51,14 +61,23 @@ async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_the
         await all_met(agents)
         for each in registries:
             each.forget()
-        for image in new:
+        for image in new[:2]:
             await first.pull(image.name, auth=AUTH)
+        await until(lambda: staged(second), WITHIN_S)
+
+        await limit_registry(lab, first, mbit=1)
+        pulling = asyncio.create_task(first.pull(new[2].name, auth=AUTH))
+        await until(lambda: downloading(second) > 100_000)
+        assert next(iter(new[2].layers())) not in first.content(), "the follower reads a layer that is still in flight"
+        await run("tc", "qdisc", "del", "dev", first.link, "root")
+        await pulling
 
         async def followed() -> bool:
             return await agents[1].metric("skvaller_prefetches_total", result="pulled") == 2
 
         await until(followed, WITHIN_S)
         assert await staged(second) == sorted(image.pinned for image in new[1:])
+        assert not [each for each in private.exchanges if each.client.endswith(second.address)]
         assert not new[0].objects() & second.content(), "nothing of a protected registry"
         assert not any([await has(second, name) for image in new for name in (image.name, image.pinned)])
         assert await staged(first) == [], "its own pods pull them"

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 
 from mirror.cluster import updates
 from mirror.cluster.keys import content_key
+from mirror.cluster.roster import Place, Roster
 from mirror.cluster.updates import ClusterUpdates, Update
 from mirror.cluster.uses import PLATFORM, ClusterUses
 from mirror.content.source import Request
 from mirror.errors import NotFoundError
+from mirror.herd.messages import Part
 from mirror.oci import Digest, Kind, parse_image_name
 from mirror.prefetch import following, guesses
 from mirror.prefetch.following import Following
+from mirror.prefetch.leaders import Leaders
 from mirror.prefetch.wish import Wishes
 from mirror.settings.repository_patterns import read_repositories
 from tests.simulation.rollout_day import image
@@ -188,18 +192,45 @@ def test_announcements_are_limited_and_withdrawn(machine):
     assert node.keys == before
 
 
-async def test_an_object_is_asked_for_only_when_some_node_has_it(machine, monkeypatch):
-    monkeypatch.setattr(following, "HOLDER_LOOK_S", 0.001)
-    first, second = machine(OLD), machine(OLD)
-    request = Request(parse_image_name(NEW.image)[0], Kind.MANIFEST, NEW.digest)
-    await second.following.await_holder(request)  # without a rollout there is nothing to wait for
+class Herd:
+    """Two other members. Whichever coordinates a blob names the leader, and only that one has the `part`."""
+
+    def __init__(self):
+        self.part, self.questions = None, 0
+        roster = Roster(Place("me", ""), [Place("leader", ""), Place("other", "")])
+        self.leaders = Leaders(lambda: roster, lambda *_: Part(leaders=("leader",)), self.part_of, spool_bytes_max=400)
+
+    async def part_of(self, name, _registry, _digest):
+        self.questions += 1
+        return replace(self.part, leaders=("leader",)) if self.part and name == "leader" else Part(leaders=("leader",))
+
+
+@pytest.mark.parametrize("end", ["holder", "leader", "timeout"])
+async def test_a_blob_is_asked_for_only_when_some_node_can_serve_it(machine, clock, monkeypatch, end):
+    monkeypatch.setattr(following, "HOLDER_LOOK_S", 0)
+    first, second, herd = machine(OLD), machine(OLD), Herd()
+    request = Request(parse_image_name(NEW.image)[0], Kind.BLOB, Digest.of(b"layer"))
+    await second.following.await_holder(request, herd.leaders)  # without a rollout there is nothing to wait for
     first.pulls(NEW)
     second.following.look()
-    waiting = asyncio.create_task(second.following.await_holder(request))
-    await asyncio.sleep(0.02)
-    assert not waiting.done()
-    first.node.add(content_key(NEW.digest))
-    await asyncio.wait_for(waiting, 10)
+    waiting = asyncio.create_task(second.following.await_holder(request, herd.leaders))
+
+    async def waits_after(seconds):
+        for _ in range(int(seconds * 10)):
+            clock.now += 0.1
+            await asyncio.sleep(0)
+        return not waiting.done()
+
+    assert await waits_after(following.HOLDER_S_MAX / 2), "the leader has no bytes, so the registry may refuse it"
+    assert herd.questions < 20
+    herd.part = Part(taking=True, size=101)
+    assert await waits_after(2 * following.HOLDER_S_MAX), "the leader's spool may drop the start of so large a blob"
+    if end == "holder":
+        first.node.add(content_key(request.digest))
+    herd.part = {"holder": herd.part, "leader": Part(taking=True, size=100), "timeout": None}[end]
+    limits_s = {"holder": 0, "leader": following.ASK_S_MAX, "timeout": following.HOLDER_S_MAX}
+    assert not await waits_after(limits_s[end] + 1)
+    await waiting
 
 
 @pytest.mark.parametrize("old", [OLD.digest, Digest("sha512", "ab" * 64)])

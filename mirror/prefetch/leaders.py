@@ -1,0 +1,64 @@
+"""Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.herd`).
+
+A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator who
+leads, and then the leader whether bytes arrive. From then on its own claim is answered with "follow".
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from mirror.cluster.keys import object_name
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from mirror.cluster.roster import Roster
+    from mirror.herd.messages import Part
+    from mirror.oci import Digest
+
+BLOBS_PER_SPOOL: Final = 4
+"""A blob is read in flight only if so many of its size fit into the spool: a runtime downloads three at a time."""
+
+
+class Download(Enum):
+    """What a leader does with a blob."""
+
+    NONE = auto()
+    """No leader is known, or it has no bytes yet."""
+    SHARED = auto()
+    """Its bytes arrive, and other nodes can read them."""
+    TOO_LARGE = auto()
+    """The leader may drop its first bytes (`mirror.transfers.spool_window`). A late reader would need the registry,
+    and a slow one would delay the leader's pod."""
+
+
+class Leaders:
+    """Asks members for their `Part`. `spool_bytes_max` is this node's setting, which stands for that of the others."""
+
+    def __init__(
+        self,
+        roster: Callable[[], Roster],
+        own_part: Callable[[str, Digest], Part],
+        part_of: Callable[[str, str, Digest], Awaitable[Part | None]],
+        spool_bytes_max: int,
+    ) -> None:
+        self._roster = roster
+        self._own_part = own_part
+        self._part_of = part_of
+        self._bytes_max = spool_bytes_max // BLOBS_PER_SPOOL
+
+    async def download(self, registry: str, digest: Digest) -> Download:
+        """What becomes of a blob now. A member that does not answer counts as `Download.NONE`."""
+        name = self._roster().in_cluster(object_name(registry, digest).encode())[0]
+        coordinator = await self._ask(name, registry, digest)
+        for leader in coordinator.leaders if coordinator else ():
+            if (part := await self._ask(leader, registry, digest)) and part.taking:
+                return Download.SHARED if 0 < part.size <= self._bytes_max else Download.TOO_LARGE
+        return Download.NONE
+
+    async def _ask(self, name: str, registry: str, digest: Digest) -> Part | None:
+        if name == self._roster().me.name:
+            return self._own_part(registry, digest)
+        return await self._part_of(name, registry, digest)
