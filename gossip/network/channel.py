@@ -3,15 +3,16 @@
 It can be told to send, connect or close from the start: aiozmq takes a turn of the loop until it has a transport, and
 what is sent meanwhile waits here. Closing never waits for what could not be sent.
 
-One message is handled in a turn of the loop. Left alone, aiozmq takes ever more in one: each that is answered makes it
-look twice for others, and each of these twice again. So reading pauses while a message is handled. (aiozmq's `close`
-would leave the descriptor of a paused transport in the selector; its `abort`, which is used here, does not.)
+Messages are handled for `TURN_S` in a turn of the loop. Left alone, aiozmq takes ever more in one: each that is
+answered makes it look twice for others, and each of these twice again. So its reading pauses meanwhile. (aiozmq's
+`close` would leave the descriptor of a paused transport in the selector; its `abort`, which is used here, does not.)
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
 
 STUCK_S: Final = 5.0
 """A connection that has not taken a message for so long is dialled anew at the next."""
+TURN_S: Final = 0.003
+"""How long one socket's messages are handled before other work runs. With one message in a turn, the questions of a
+hundred nodes would wait for a hundred turns, and those are long on a busy node."""
 WAITING_MAX: Final = 64
 """Messages that wait for a connection; more are dropped."""
 
@@ -133,7 +137,7 @@ class Channel:
         asyncio.get_running_loop().call_soon(self._gone)
 
     def msg_received(self, frames: Frames) -> None:
-        """A message came. It is handled in a turn of the loop of its own, and the next is read after that."""
+        """A message came. It is handled in the next turn of the loop, with those that wait behind it."""
         if self.closing:
             return
         if self.transport is None:  # uvloop reads what was there already before it says that the connection is made
@@ -145,11 +149,21 @@ class Channel:
     def _handle(self, frames: Frames) -> None:
         if self.closing:
             return
+        until = time.monotonic() + TURN_S
         try:
             self.receive(frames)
+            while not self.closing and time.monotonic() < until and (more := self._next()) is not None:
+                self.receive(more)
         finally:
             if not self.closing:
                 self.transport.resume_reading()
+
+    def _next(self) -> Frames | None:
+        """A message that waits. aiozmq reports a failure when it reads again."""
+        try:
+            return self.socket.recv_multipart(zmq.NOBLOCK)
+        except zmq.ZMQError:
+            return None
 
     def pause_writing(self) -> None:
         """The buffer is large; `send` looks at its size itself."""

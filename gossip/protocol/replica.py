@@ -61,6 +61,10 @@ REVISE_S: Final = 0.5
 """How often visibility is judged."""
 PAUSE_S: Final = 0.5
 """A tick later than this means that this process slept, and that the others' silence is not theirs."""
+LATE_S: Final = 0.02
+SLOWDOWN_MAX: Final = 10.0
+"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes and compares n times less often,
+up to this limit: in a rollout all nodes announce new content, and every publication is work for eight others."""
 TAUGHT_S: Final = 10.0
 """The content that a newcomer is sent in this time is no news to the others, and it does not pass it on. That holds its
 loop a sixth less while it joins (`python -m tests.benchmark.gossip_join`)."""
@@ -106,7 +110,7 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._listening = Listening(self.membership)
-        self._taught_until = self._flush_at = self._heartbeat_at = self._revise_at = 0.0
+        self._taught_until = self._flush_at = self._heartbeat_at = self._revise_at = self._late_s = 0.0
 
     # Inputs.
 
@@ -329,6 +333,7 @@ class Replica:
 
     def _advance(self, now: float) -> None:
         pause_s = now - self._due()
+        self._late_s += (min(max(pause_s, 0.0), PAUSE_S) - self._late_s) / 4
         if pause_s > PAUSE_S:
             self.membership.excuse(pause_s, now)
             self._detector.excuse(pause_s)
@@ -341,7 +346,7 @@ class Replica:
         self._outputs.extend(self._listening.tick(now))
         self._encounters.tick(now)
         self._detector.tick(now)
-        self._exchange.tick(now, now + REVISE_S / 2 if judging else now)
+        self._exchange.tick(now, now + REVISE_S / 2 if judging else now, self._slowdown())
         self._pull(now)
         self.set.sweep()
 
@@ -381,7 +386,10 @@ class Replica:
     def _flush(self, now: float) -> None:
         for message in self._content.dissemination.take():
             self._publish(message)
-        self._flush_at = now + self._content.dissemination.pause_s(self.config.coalesce_s)
+        self._flush_at = now + self._content.dissemination.pause_s(self.config.coalesce_s * self._slowdown())
+
+    def _slowdown(self) -> float:
+        return min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
 
     def _beat(self, now: float) -> None:
         self._heartbeat_at = next_tick(now, self.config.heartbeat_s)

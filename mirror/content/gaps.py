@@ -37,6 +37,8 @@ class Gaps:
 
     wanted = False
     """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
+    starved = False
+    """Whether the last wait for a piece was given up, and none has come since."""
 
     def __init__(self, file: GapFile, size: int) -> None:
         self.file = file

@@ -10,6 +10,8 @@ All state is soft: the next coordinator learns it from the renewals that it rece
 | `BARREN_S` after its start (in a zone `STARVED_S`) | a follower reports that the leader has no bytes, and none came |
 | as long after the report | the leader has dropped bytes that a follower needs (`mirror.transfers.spool_window`) |
 
+On a coordinator that is short of CPU, the first three limits grow by its allowance (`mirror.peers.health`).
+
 A replaced leader may only have been slow. It leads again if it makes progress while its successor has nothing.
 """
 
@@ -33,6 +35,7 @@ from mirror.herd.messages import (
     Scope,
     Wait,
 )
+from mirror.herd.referrals import Referrals
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -142,6 +145,7 @@ class _Lease:
     begun_with: int = field(init=False)
     further_at: float = float("-inf")
     followers: dict[str, float] = field(default_factory=dict)
+    referrals: Referrals = field(default_factory=Referrals)
 
     def __post_init__(self) -> None:
         self.heard_at, self.begun_with = self.begun_at, self.offset
@@ -152,6 +156,19 @@ class _Lease:
         if len(self.followers) > FOLLOWERS_MAX:
             del self.followers[next(iter(self.followers))]
         return Follow(self.leader)
+
+    def in_crowd(self, member: str, claim: Claim, now: float, allowance_s: float) -> Follow | None:
+        """Whom a member of a large zone follows. None if the usual rules apply: it has a complaint about the leader, or
+        has waited too long for one that makes no progress."""
+        is_moving = self.done_at is not None or now - self.further_at <= DOUBTED_S + allowance_s
+        progress = is_moving and (self.done_at is not None or claim.offset < self.offset)
+        failed = claim.lost + claim.absent
+        if not claim.crowd or self.leader in failed or not (progress or claim.waited_s < PATIENCE_S + allowance_s):
+            return None
+        other = self.referrals.refer(member, failed)
+        if other is None and not progress:
+            return None
+        return Follow(other or self.follow(member, now).leader, progress, referred=other is not None)
 
     def detour(self, claim: Claim, now: float) -> Follow | None:
         """Another follower, for a member that alone cannot reach the leader."""
@@ -211,8 +228,9 @@ class _Lease:
         if self.done_at is not None:
             return now - self.done_at <= DONE_S + allowance_s and self.doubted_at is None
         doubted_for_s = now - self.doubted_at if self.doubted_at is not None else 0.0
-        renewed_s = MISSED_S if len(self.lost_by) >= SEVERAL else RENEWED_S + allowance_s
-        return now - self.heard_at <= renewed_s and doubted_for_s <= DOUBTED_S and now < self.barren_until()
+        renewed_s = MISSED_S if len(self.lost_by) >= SEVERAL else RENEWED_S
+        overdue_s = max(now - self.heard_at - renewed_s, doubted_for_s - DOUBTED_S)
+        return overdue_s <= allowance_s and now < self.barren_until()
 
 
 @dataclass(slots=True)
@@ -291,7 +309,7 @@ class _Object:
 class Leases:
     """All objects that this node coordinates. `alive` says whether a member is, and `young` whether this node is new.
 
-    A lease that no follower doubts holds for `allowance_s` longer: among busy nodes, renewals and gossip are late.
+    A lease holds for `allowance_s` longer: among busy nodes, renewals and gossip are late.
     """
 
     def __init__(
@@ -340,8 +358,7 @@ class Leases:
             known.lease = lease = None
         if lease is not None:
             lease.doubt(member, claim, now)
-            held = self._held(lease, now)
-            if verdict := _behind(lease, member, claim, known, now) if held else lease.late_detour(member, claim, now):
+            if verdict := self._follower(lease, member, claim, known, now):
                 return verdict
         if now < known.closed_until:
             return Closed(known.closed_until - now, known.registry_closed)
@@ -358,6 +375,12 @@ class Leases:
         known.lead(member, claim.offset, now)
         known.settle()
         return Lead()
+
+    def _follower(self, lease: _Lease, member: str, claim: Claim, known: _Object, now: float) -> Verdict | None:
+        """The answer to a member that does not have the lease; None if it may compete for it."""
+        if not self._held(lease, now):
+            return lease.late_detour(member, claim, now)
+        return lease.in_crowd(member, claim, now, self._allowance_s()) or _behind(lease, member, claim, known, now)
 
     def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
         """How much longer to wait for an unknown leader. Leaders renew at all coordinators, so the time in which the

@@ -62,7 +62,8 @@ class Claim:
     `lost` names members that broke off or do not answer, `absent` those that neither have nor fetch the object, and
     `barren` a leader that answers but has no bytes to send. `known` says that the client has credentials, `waited_s`
     how long it has waited, and `second` that the coordinator before this one did not answer. `age_max_s` limits the age
-    of a small object. `got` says that the sender leads its zone and has received the first bytes.
+    of a small object. `got` says that the sender leads its zone and has received the first bytes. `crowd` says that
+    its zone is too large for all nodes to ask the leader (`mirror.herd.referrals`).
     """
 
     scope: Scope
@@ -76,6 +77,7 @@ class Claim:
     age_max_s: float = 60.0
     barren: tuple[str, ...] = ()
     got: bool = False
+    crowd: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,9 +131,14 @@ class Lead:
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """This member leads. If it is full, it names its downloaders."""
+    """This member leads, or it follows and the sender is `referred` to it. If it is full, it names its downloaders.
+
+    `progress` says that the leader is receiving bytes that the sender lacks, or has them all.
+    """
 
     leader: str
+    progress: bool = False
+    referred: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from mirror.errors import (
 )
 from mirror.herd.leases import PATIENCE_S, RENEW_S, STARVED_S
 from mirror.herd.messages import NAMES_MAX, Claim, Closed, End, Follow, Given, Lead, Probe, Release, Scope, Wait
+from mirror.peers.upload_slots import goes_in_chains
 
 if TYPE_CHECKING:
     import random
@@ -50,6 +51,8 @@ class Timing:
     hold_s: float = 15.0
     """After this, the node asks the registry whatever the coordinator says. That leaves the registry 10 s before the
     client is sent elsewhere (`mirror.registry.endpoints.ANSWER_S_MAX`)."""
+    progress_hold_s: float = 21.0
+    """The same while the blob is spreading in the zone. A blob in pieces is not bound by this: it counts as queued."""
     patience_s: float = PATIENCE_S
     """How long a client waits for a busy peer, or for the end of a rate limit."""
     out_of_order_s: float = 6.0
@@ -121,6 +124,8 @@ class Wanted:
     lost: frozenset[str] = frozenset()
     """The peers that have failed this request already. Those in `slow` were only too slow."""
     slow: frozenset[str] = frozenset()
+    starved: bool = False
+    """The request has waited for pieces in vain, so the leader's progress says nothing about the zone's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +200,8 @@ class AskPeers:
     timeout_s: float
     zone: str | None = None
     waited_s: float = 0.0
+    progress: bool = False
+    referred: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,6 +291,8 @@ class Plan:
         self._failure: UnavailableError | None = None
         self._leader = ""  # the one that this round follows
         self._asked_s = 0.0
+        self._leader_moves = False
+        self._hold_s = timing.hold_s
         self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
         self._old_holders: frozenset[str] = frozenset()
         self._switch_tries = SWITCH_TRIES_MAX
@@ -339,10 +348,10 @@ class Plan:
                 return self._fall_back()
             case State.CLAIMING, Lead():
                 return self._lead()
-            case State.CLAIMING, Follow(leader) if view.is_dead(leader):
+            case State.CLAIMING, Follow(leader, referred=False) if view.is_dead(leader):
                 return self._fall_back()
-            case State.CLAIMING, Follow(leader):
-                return self._follow(leader)
+            case State.CLAIMING, Follow() as verdict:
+                return self._follow(verdict)
             case State.CLAIMING, Wait(seconds):
                 self._peers.promised = True
                 return self._sleep(min(seconds * self._rng.uniform(0.9, 1.1), self._left_s()))
@@ -414,6 +423,9 @@ class Plan:
                 peers.record(search, error, self._waited_s, self._timing.lost_s)
                 if error is not None:  # a plain error, so that the client is not told to come back in a moment
                     self._failure = UnavailableError(str(error))
+                has_bytes = self._leader_moves if self.state is State.FOLLOWING else isinstance(error, FullError)
+                if has_bytes and peers.soon and self._is_crowd():
+                    self._hold_s = self._timing.progress_hold_s
                 if search.barren:
                     self._idle_s += self._waited_s - self._asked_s
                 if self.state is State.FOLLOWING:
@@ -442,17 +454,21 @@ class Plan:
         self._scope = Scope.ZONE if self._view.roster().zoned and not looks_beyond else Scope.CLUSTER
         return self._ask_peers(State.SEEKING, self._holders())
 
-    def _follow(self, leader: str) -> list[Action]:
-        """Ask only the leader, never other nodes that wait: they might be waiting for this one."""
-        self._leader = leader
-        self._peers.followed.add(leader)
-        member = self._view.member(leader)
-        return self._ask_peers(State.FOLLOWING, [member] if member else [])
+    def _follow(self, verdict: Follow) -> list[Action]:
+        """Ask only the node that the coordinator names, never others that wait: they might be waiting for this one."""
+        self._leader, self._leader_moves = verdict.leader, verdict.progress and not self._wanted.starved
+        self._peers.followed.add(verdict.leader)
+        member = self._view.member(verdict.leader)
+        if member is None and verdict.referred:
+            self._peers.absent.add(verdict.leader)
+        return self._ask_peers(State.FOLLOWING, [member] if member else [], referred=verdict.referred)
 
-    def _ask_peers(self, state: State, holders: Iterable[Holder]) -> list[Action]:
+    def _ask_peers(self, state: State, holders: Iterable[Holder], *, referred: bool = False) -> list[Action]:
         self._asked_s = self._waited_s
         usable = [holder for holder in holders if holder.target.name not in self._peers.lost]
-        return self._enter(state, AskPeers(usable, self._left_s(), self._zone(), self._waited_s - self._idle_s))
+        progress = state is State.FOLLOWING and self._leader_moves
+        ask = AskPeers(usable, self._left_s(), self._zone(), self._waited_s - self._idle_s, progress, referred)
+        return self._enter(state, ask)
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
@@ -472,6 +488,7 @@ class Plan:
             waited_s=self._waited_s,
             barren=(peers.barren,) if is_barren else (),
             got=state is State.CONFIRMING,
+            crowd=self._is_crowd() and not (waits_for_zones or self._wanted.starved),
         )
         return self._enter(state, AskCoordinator(claim, self._left_s()))
 
@@ -528,7 +545,11 @@ class Plan:
     # Conditions.
 
     def _left_s(self) -> float:
-        return max(0.0, self._timing.hold_s - self._waited_s)
+        return max(0.0, self._hold_s - self._waited_s)
+
+    def _is_crowd(self) -> bool:
+        """A stream that resumes needs the most advanced source, which is the leader."""
+        return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
 
     def _leads_zone(self) -> bool:
         return Scope.ZONE in self._leases

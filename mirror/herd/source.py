@@ -117,6 +117,7 @@ class Herd:
             in_pieces=request.gaps is not None,
             lost=request.left_out | request.missed,
             slow=request.slow,
+            starved=request.gaps is not None and request.gaps.starved,
         )
         view = plan.View(
             self._claims.roster,
@@ -250,6 +251,7 @@ class _Driver:
 
     async def _ask_peers(self, ask: plan.AskPeers) -> plan.PeersAnswered:
         request, search = self._request, Search(ask.zone, ask.waited_s, ask_uploader=self._ask_uploader)
+        search.progress, search.referred = ask.progress, ask.referred
         if not ask.holders:
             return plan.PeersAnswered(search)
         if self._rest is not None:

@@ -30,7 +30,7 @@ from mirror.swarm.pieces import Arrival
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import AsyncGenerator, Iterable, Sequence
+    from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
     from mirror.cluster.members import Holder
     from mirror.content.gaps import Gaps
@@ -60,6 +60,9 @@ GATHER_BYTES: Final = 2 * 1024 * 1024
 GATHER_S: Final = 0.5
 """A thread writes to the file once this many bytes have arrived, or any after this time. The delay costs little,
 because this node has other pieces to forward meanwhile."""
+GATHERS: Final = 3
+GATHER_S_MAX: Final = 2.0
+"""On a slow link the time grows up to this limit, so that a piece is written in about `GATHERS` parts."""
 
 log = logging.getLogger("mirror.peers")
 
@@ -81,6 +84,7 @@ class PieceDownloader:
         self._downloads: dict[Gaps, _Download] = {}
         self._loops: dict[str, asyncio.Task[None]] = {}  # by zone
         self._requests: set[asyncio.Task[None]] = set()
+        self._unanswered: dict[object, asyncio.Event] = {}  # by member
         self._changed = asyncio.Event()
 
     async def aclose(self) -> None:
@@ -95,8 +99,8 @@ class PieceDownloader:
         if (gaps := request.gaps) is None:
             return await self._peers.open_from(holders, request, search)
         able = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
-        if gaps.wanted and able:
-            entry = self._rng.choice(able)
+        if able and (gaps.wanted or search.referred):
+            entry, gaps.wanted = self._rng.choice(able), True
         else:
             try:
                 return self._until_wanted(await self._peers.open_from(holders, request, search), request, gaps)
@@ -116,7 +120,7 @@ class PieceDownloader:
             is_queued = download.is_queued or any(other.pieces.coming for other in self._downloads)
             if not is_queued:
                 search.barren.add(name)
-            if not is_queued or search.waited_s < CROWDED_OUT_S:
+            if not (search.progress or (is_queued and search.waited_s >= CROWDED_OUT_S)):
                 raise NotYetError("no node has a piece of it yet") from None
         if download.rest.failure:
             self._downloads.pop(gaps, None)
@@ -160,6 +164,7 @@ class PieceDownloader:
         log.info("%s comes in pieces from byte %d on, since many want it", digest, download.positions.start)
         if not self._downloads:
             self._pace.forget()
+            self._zones[zone].began()
         self._downloads[gaps] = download
         gaps.resume()
         self._zones[zone].contacts.hear([download.entry])
@@ -172,14 +177,21 @@ class PieceDownloader:
 
     async def _run(self, zone: str) -> None:
         """Ask one member after another, as long as the zone has downloads."""
-        clock, downloader = asyncio.get_running_loop().time, self._zones[zone]
+        clock, downloader, paths = asyncio.get_running_loop().time, self._zones[zone], self._peers.paths
         while downloads := self._unfinished(zone):
             self._changed.clear()
+            downloader.allowance_s = paths.health.allowance_s(clock())
+            # A leader asks no other node, so its name would drop out of all lists of contacts.
+            entries = (each.entry for each in downloads if not (each.gaps.pieces.coming or each.rest.failure))
+            downloader.contacts.hear(entry for entry in entries if not paths.health.reason(entry))
             wanted = ((each, self._pace.wanted(each.gaps.pieces, clock())) for each in downloads)
             asked = [(each, pieces) for each, pieces in wanted if pieces.bits][:OBJECTS_MAX]
             whom: str | float = clock() + 1.0
             if asked and len(self._requests) < DOWNLOADS_MAX:
                 whom = downloader.whom(clock(), [(each.request.digest, pieces) for each, pieces in asked])
+            if whom in self._unanswered:  # another request would only add to its backlog
+                downloader.refused(clock())
+                continue
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(clock() + downloader.late_s if isinstance(whom, str) else whom):
                     await (self._ask(whom, downloader, asked) if isinstance(whom, str) else self._changed).wait()
@@ -196,27 +208,33 @@ class PieceDownloader:
             if gaps.closed or gaps.in_order or gaps.pieces.whole:
                 del self._downloads[gaps]
             elif now - each.active_at > silence_s and not each.rest.failure:
+                gaps.starved = True
                 each.fail(f"nothing came for {silence_s:g} s")
         downloads = (each for each in self._downloads.values() if each.zone == zone)
         return sorted(downloads, key=lambda each: (len(each.gaps.pieces.coming), each.active_at))
 
     def _ask(self, name: str, downloader: Downloader, asked: _Asked) -> asyncio.Event:
         """Fetch a piece from a member in the background. The event is set once the member has answered."""
-        answered = asyncio.Event()
+        answered = self._unanswered[name] = asyncio.Event()
+
+        def answer() -> None:
+            answered.set()
+            if self._unanswered.get(name) is answered:
+                del self._unanswered[name]
 
         def done(task: asyncio.Task[None]) -> None:
             self._requests.discard(task)
-            answered.set()
+            answer()
             self._changed.set()
             if not task.cancelled() and (error := task.exception()):
                 log.error("a piece could not be downloaded", exc_info=error)
 
-        task = asyncio.create_task(self._fetch(name, downloader, asked, answered))
+        task = asyncio.create_task(self._fetch(name, downloader, asked, answer))
         self._requests.add(task)
         task.add_done_callback(done)
         return answered
 
-    async def _fetch(self, name: str, downloader: Downloader, asked: _Asked, answered: asyncio.Event) -> None:
+    async def _fetch(self, name: str, downloader: Downloader, asked: _Asked, answered: Callable[[], None]) -> None:
         clock = asyncio.get_running_loop().time
         asked, asked_at = [each for each in asked if self._index.may_give(name, each[0].request.digest)], clock()
         try:
@@ -233,10 +251,11 @@ class PieceDownloader:
                 download, piece, offset = _read_piece_head(response, asked)
                 if download.gaps.pieces.lacks(piece) and not download.gaps.in_order:  # else another source was faster
                     downloader.began()
-                    answered.set()
+                    answered()
                     await self._receive(name, downloader, download, piece, offset, response)
         except NotFoundError:
             downloader.lost(name)
+            downloader.refused(clock())
         except UnavailableError as error:
             log.info("no pieces from %s: %s", name, error)
             downloader.lost(name)
@@ -268,6 +287,7 @@ class PieceDownloader:
         assert task is not None
         arrival = Arrival(gaps.pieces.size_of(piece), clock(), offset, offset)
         origins = read_names(response.headers.get(GIVERS_HEADER), LINEAGE_MAX) or (name,)
+        gather_s = min(max(GATHER_S, (self._pace.seconds(arrival.size) or 0.0) / GATHERS), GATHER_S_MAX)
         gaps.pieces.begin(piece, arrival)
         gaps.sources[piece] = name
         gaps.givers[piece] = tuple(dict.fromkeys((*gaps.givers.get(piece, ()), *origins)))
@@ -277,8 +297,8 @@ class PieceDownloader:
         try:
             with suppress(TimeoutError):
                 async with self._until_overdue(arrival):
-                    async for length in put_into(gaps, gaps.pieces.positions(piece, offset).start, response):
-                        arrival.have += length
+                    async for length in put_into(gaps, gaps.pieces.positions(piece, offset).start, response, gather_s):
+                        arrival.have, gaps.starved = arrival.have + length, False
                         self._downloads.get(gaps, download).active_at = clock()  # a piece may outlast its download
                         gaps.ring()
             # An overdue piece takes at least this long. A broken one is left out: all would seem late after it.
@@ -393,7 +413,7 @@ def _read_piece_head(response: PeerResponse, asked: _Asked) -> tuple[_Download, 
     raise UnavailableError("the peer sent a piece that was not requested")
 
 
-async def put_into(gaps: Gaps, position: int, answer: Body) -> AsyncGenerator[int, None]:
+async def put_into(gaps: Gaps, position: int, answer: Body, gather_s: float = GATHER_S) -> AsyncGenerator[int, None]:
     """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`."""
     async with aclosing(answer.pieces()) as parts:
         async for part in parts:
@@ -407,7 +427,7 @@ async def put_into(gaps: Gaps, position: int, answer: Body) -> AsyncGenerator[in
                 continue
             while part.sent < part.length:
                 wanted = min(BATCH_BYTES, part.length - part.sent)
-                await readable(part.socket, min(wanted, GATHER_BYTES), part.silence_s, GATHER_S)
+                await readable(part.socket, min(wanted, GATHER_BYTES), part.silence_s, gather_s)
                 try:
                     async with gaps.writing:
                         length = await finished(gaps.file.put_from(part.socket, wanted, position))

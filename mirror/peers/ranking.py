@@ -42,7 +42,8 @@ class Search:
 
     The search records the peers that broke off or did not answer (`lost`), have nothing for this node (`absent`), or
     have nothing yet (`barren`). It ends at a peer that serves the blob only `in_pieces`. `ask_uploader` lets the
-    download's watcher ask the peer whether it is too slow.
+    download's watcher ask the peer whether it is too slow. `progress` and `referred` are what the coordinator said
+    (`mirror.herd.messages.Follow`).
     """
 
     zone: str | None = None
@@ -52,6 +53,8 @@ class Search:
     barren: set[str] = field(default_factory=set)
     in_pieces: Holder | None = None
     ask_uploader: AskUploader | None = field(default=None, compare=False)
+    progress: bool = False
+    referred: bool = False
 
 
 @dataclass(frozen=True, slots=True)

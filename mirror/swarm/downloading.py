@@ -19,6 +19,13 @@ OFFER_S: Final = 0.5
 PAUSE_S: Final = 0.032
 """The pause after a response without a piece. It doubles with each further one."""
 PAUSE_S_MAX: Final = 0.064
+IDLE_PART: Final = 1 / 4
+IDLE_PAUSE_S_MAX: Final = 1.0
+"""The pause may grow to this part of the time since a piece last began, up to this limit. On slow links the nodes wait
+for seconds, and their requests would take the CPU from the few that have pieces."""
+LAGGING_PAUSE: Final = 1 / 20
+LAGGING_LATE: Final = 1 / 5
+"""A node that is short of CPU adds these parts of its allowance to the pause, and to the wait for a response."""
 LATE_S: Final = 0.05
 LATE_S_MAX: Final = 0.25
 LATE: Final = 3.0
@@ -128,16 +135,19 @@ class Downloader:
 
     def __init__(self, contacts: Contacts) -> None:
         self.contacts = contacts
+        self.allowance_s = 0.0
+        """For this node's own lag; see `mirror.peers.health`."""
         self._first: list[str] = []
         self._served: deque[str] = deque(maxlen=DOWNLOADS_MAX)  # each has just sent a piece, so it has a free slot
         self._pause_s = PAUSE_S
         self._next_at = 0.0
         self._answer_s = 0.0
+        self._refused_since: float | None = None
 
     @property
     def late_s(self) -> float:
         """How long to wait for a response before another member is asked as well."""
-        return min(max(LATE_S, LATE * self._answer_s), LATE_S_MAX)
+        return min(max(LATE_S, LATE * self._answer_s), LATE_S_MAX) + LAGGING_LATE * self.allowance_s
 
     def answered(self, seconds: float) -> None:
         """Record the delay of a response."""
@@ -157,7 +167,7 @@ class Downloader:
 
     def began(self) -> None:
         """A piece started to arrive."""
-        self._pause_s = PAUSE_S
+        self._pause_s, self._refused_since = PAUSE_S, None
 
     def got(self, name: str) -> None:
         """A member sent a whole piece."""
@@ -168,8 +178,11 @@ class Downloader:
 
         The more are arriving, the less another one is worth. A small rollout never fills all slots.
         """
-        self._next_at = now + self._pause_s
-        self._pause_s = min(2 * self._pause_s, max(PAUSE_S_MAX, (usual_s or 0.0) * coming / DOWNLOADS_MAX))
+        if self._refused_since is None:
+            self._refused_since = now
+        idle_s = min(IDLE_PART * (now - self._refused_since), IDLE_PAUSE_S_MAX)
+        self._next_at = now + self._pause_s + LAGGING_PAUSE * self.allowance_s
+        self._pause_s = min(2 * self._pause_s, max(PAUSE_S_MAX, idle_s, (usual_s or 0.0) * coming / DOWNLOADS_MAX))
 
     def lost(self, name: str) -> None:
         """A member does not answer."""

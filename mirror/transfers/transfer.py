@@ -61,6 +61,9 @@ HELD_BACK_BYTES: Final = 64 * 1024
 """The end of a hashed blob, which no reader gets before the hash is known to be right."""
 FIRST_BYTES_S: Final = 10.0
 """How long a reader waits for the byte at its offset before it gets its own request."""
+QUEUED_S: Final = 2.5
+"""The same for a blob in pieces, whose response then starts without it: a runtime waits only 30 s for the headers. It
+exceeds `mirror.transfers.single_flight.PENDING_S`, so that a peer is told to come back instead."""
 VERIFIED_S: Final = 5.0
 """How long a client waits for a small blob to be verified. A slower blob streams, or the runtime would time out and
 start again at the registry."""
@@ -165,11 +168,14 @@ class Transfer:
     async def _reach_start_in_time(self, position: int) -> None:
         """Wait for a reader's first byte. Raises `TimeoutError`, unless other pieces are only arriving first."""
         try:
-            async with asyncio.timeout(FIRST_BYTES_S):
+            async with asyncio.timeout(QUEUED_S if self._comes_in_pieces() else FIRST_BYTES_S):
                 await self.reach(position)
         except TimeoutError:
-            if self.gaps is None or self.gaps.in_order:
+            if not self._comes_in_pieces():
                 raise
+
+    def _comes_in_pieces(self) -> bool:
+        return self.gaps is not None and not self.gaps.in_order
 
     def has_passed(self, request: Request) -> bool:
         """Whether the first requested byte has been dropped for lack of space."""

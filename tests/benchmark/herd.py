@@ -1,7 +1,7 @@
 """A herd: many nodes pull a new image at the same moment, and what that costs the registry and each of them.
 
     python -m tests.benchmark.herd [--nodes N] [--containerds N] [--mbit N] [--layers MB,MB,...] [--spool MB]
-        [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--released]
+        [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--commit COMMIT]
         [--no-pieces] [--no-chains] [--cpu-percent N] [--json FILE] [--plot FILE] [--logs DIRECTORY]
 
 Real agents, each in a network namespace with a link of `--mbit` in each direction; some nodes have a real containerd,
@@ -12,8 +12,8 @@ runtimes that fell back to it. The registry has priority on the cores, because a
 `--cpu-percent` holds each agent to that part of a core during the pulls. A failed pull is printed with its cause.
 
 Baseline: without a mirror every node takes one copy from the registry. Times are in units of F/u, the time that the
-image takes over one link. With `--control` all nodes first pull such an image without agents. With `--released` the
-agents are those of the first release.
+image takes over one link. With `--control` all nodes first pull such an image without agents. With `--commit` the
+agents are those of that commit.
 
 `--kill-leaders` crashes whole nodes, a sixth of that time apart, each the one that has fetched most; each comes back
 and pulls anew. `--kill-coordinator` kills an agent for good, and its runtime goes on without it. Needs root and the
@@ -46,7 +46,7 @@ from tests.lab import Lab, Login
 from tests.lab.control_group import cpu_s, cpu_share
 from tests.lab.node import PullError
 from tests.lab.process import CommandError, run
-from tests.lifecycle.versions import RELEASED, source
+from tests.lifecycle.versions import source
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -78,13 +78,16 @@ class Options:
     kill_coordinator: bool = False
     public: bool = False
     control: bool = False
-    released: bool = False
+    commit: str = ""
     no_pieces: bool = False
     no_chains: bool = False
     cpu_percent: int = 0
 
 
 async def main(options: Options, out: Path | None, plot: Path | None, logs: Path | None) -> None:
+    # All namespaces share one ARP table. When it is full, nodes cannot reach each other.
+    if int(Path("/proc/sys/net/ipv4/neigh/default/gc_thresh3").read_text()) < (entries := options.nodes**2):
+        sys.exit(f"so many nodes need `sysctl -w net.ipv4.neigh.default.gc_thresh3={2 * entries}`")
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test", None if options.public else LOGIN)
         prefer(registry)
@@ -93,7 +96,7 @@ async def main(options: Options, out: Path | None, plot: Path | None, logs: Path
         nodes = [*runtimes, *machines]
         image = await registry.publish("lib/app:v1", [megabytes * MEGABYTE for megabytes in options.layers])
         control_s = await without_mirror(nodes, runtimes, registry, options) if options.control else None
-        code = source(RELEASED, lab.directory) if options.released else ROOT
+        code = source(options.commit, lab.directory) if options.commit else ROOT
         agents = await start(nodes, runtimes, registry, options, code)
         if options.warm:
             await runtimes[0].pull(image.name, auth=auth(registry), timeout_s=PULL_S_MAX)
@@ -130,10 +133,11 @@ def prefer(registry: Registry) -> None:
 
 
 async def save_logs(agents: Sequence[Agent], directory: Path) -> None:
-    """Write each agent's log and its recent requests."""
+    """Write each agent's log, metrics and recent requests."""
     directory.mkdir(parents=True, exist_ok=True)
     for agent in agents:
         (directory / f"{agent.node.name}.log").write_text(agent.process.log())
+        (directory / f"{agent.node.name}.metrics").write_text(await agent.fetch("metrics") or "")
         with suppress(CommandError):
             (directory / f"{agent.node.name}.json").write_bytes(orjson.dumps(await recent(agent)))
 
@@ -401,11 +405,12 @@ def parse() -> tuple[Options, Path | None, Path | None, Path | None]:
     for name in ("nodes", "containerds", "mbit", "spool", "zones", "kill_leaders", "cpu_percent"):
         parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=getattr(defaults, name))
     parser.add_argument("--layers", type=lambda text: tuple(map(int, text.split(","))), default=defaults.layers)
-    for name in ("warm", "kill_coordinator", "public", "control", "released", "no_pieces", "no_chains"):
+    for name in ("warm", "kill_coordinator", "public", "control", "no_pieces", "no_chains"):
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true")
+    parser.add_argument("--commit", default="")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--plot", type=Path, help="draw how many nodes have the image when, as SVG")
-    parser.add_argument("--logs", type=Path, help="save the logs and the recent requests of all agents there")
+    parser.add_argument("--logs", type=Path, help="save the logs, metrics and recent requests of all agents there")
     arguments = vars(parser.parse_args())
     out, plot, logs = arguments.pop("json"), arguments.pop("plot"), arguments.pop("logs")
     return Options(**arguments), out, plot, logs

@@ -30,6 +30,7 @@ from mirror.herd import Claims, Coordinator, Herd, Pace
 from mirror.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.peers.connection import CONNECT_S, SILENCE_S
 from mirror.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
+from mirror.peers.health import Health
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
 from mirror.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
@@ -52,6 +53,34 @@ REOPEN_S = 0.1
 """How soon a runtime comes back whose answer broke off."""
 UNMOVED_MAX = 3
 """How often it does without having got anything, before it asks the registry itself."""
+REQUEST_CPU_S = 0.001
+QUESTION_CPU_S = 0.0003
+"""What an HTTP request, and a question to a coordinator, cost at each end. Bytes cost nothing."""
+
+
+class Cpu:
+    """An agent's `share` of a core. Work is done in order, and makes the agent's timers late."""
+
+    def __init__(self, share: float | None, health: Health) -> None:
+        self._share = share
+        self._health = health
+        self._busy_until = 0.0
+
+    def delay_s(self, cpu_s: float) -> float:
+        """Queue some work, and return how long it takes until that is done."""
+        if self._share is None:
+            return 0.0
+        now = asyncio.get_running_loop().time()
+        self._health.lagged(cpu_s / self._share, now)
+        self._busy_until = max(now, self._busy_until) + cpu_s / self._share
+        return self._busy_until - now
+
+    async def work(self, cpu_s: float) -> None:
+        if seconds := self.delay_s(cpu_s):
+            await asyncio.sleep(seconds)
+
+    def allowance_s(self) -> float:
+        return self._health.allowance_s(asyncio.get_running_loop().time())
 
 
 @dataclass
@@ -164,13 +193,13 @@ class Wire:
             "range": headers.get("Range", "bytes=0-"),
             "exchange": exchange,
         }
-        await asyncio.sleep(ROUND_TRIP_S / 2)
+        await asyncio.sleep(ROUND_TRIP_S / 2 + self._node.cpu.delay_s(REQUEST_CPU_S))
         if asked.dead:
             await asyncio.sleep((connect_s or CONNECT_S) if asked.silent else 0)
             raise UnavailableError("it cannot be reached")
         exchange.serving = asked.spawn(asked.serve(scope, exchange))
         try:
-            async with asyncio.timeout(SILENCE_S):
+            async with asyncio.timeout(SILENCE_S + self._node.cpu.allowance_s()):
                 exchange.status, exchange.headers = await exchange.head
             await asyncio.sleep(ROUND_TRIP_S / 2)
         except TimeoutError:
@@ -206,6 +235,7 @@ class Node:
         self.ended_at: dict[Digest, float] = {}
         self.exchanges: set[Exchange] = set()
         ranking = PeerRanking(link.zone, rng, loop.time)
+        self.cpu = Cpu(cluster.cpu_share, ranking.health)
         self.peers = Peers(Index(self), None, ranking, self.name, members=lambda: cluster.members)
         self.peers._client = Wire(cluster, self)  # type: ignore[assignment]
         paths = self.peers.paths
@@ -217,7 +247,7 @@ class Node:
         self.pace = Pace(self._ahead, loop.time, ranking.health)
         self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, out_of_reach=paths.is_dead)
         self.herd._rng = rng
-        self.coordinator = Coordinator(cluster.alive, self.pace, loop.time)
+        self.coordinator = Coordinator(cluster.alive, self.pace, loop.time, ranking.health)
         around = Surroundings(
             self.peers.alternatives,
             self._lineage,
@@ -320,6 +350,7 @@ class Node:
         return self.cluster.nodes[name].link.zone == self.link.zone
 
     async def serve(self, scope: dict[str, Any], exchange: Exchange) -> None:
+        await self.cpu.work(REQUEST_CPU_S)
         if not scope["path"].startswith("/v2/"):  # a sample: that there is an answer is enough
             exchange.head.set_result((404, {}))
             return
@@ -423,10 +454,11 @@ class Members:
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         asked = self._node.cluster.nodes[name]
         if name != self._node.name:
-            await asyncio.sleep(ROUND_TRIP_S / 2)
+            await asyncio.sleep(ROUND_TRIP_S / 2 + self._node.cpu.delay_s(QUESTION_CPU_S))
             if asked.dead:
                 await asyncio.sleep(timeout_s)
                 raise UnansweredError(name)
+            await asked.cpu.work(QUESTION_CPU_S)
         answer = asked.coordinator.answer(self._node.name, payload)
         await asyncio.sleep(ROUND_TRIP_S / 2 if name != self._node.name else 0)
         return answer
@@ -462,7 +494,9 @@ class Cluster:
         slots: int,
         seed: int,
         node: Callable[[Any, Link, random.Random], Node] = Node,
+        cpu_share: float | None = None,
     ) -> None:
+        self.cpu_share = cpu_share
         self.size = size
         self.slots = slots
         self.network = Network(step_s, random.Random(seed))

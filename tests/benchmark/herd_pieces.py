@@ -22,14 +22,15 @@ from mirror.content.pieces import Piece, SocketPiece
 from mirror.content.source import Content, Request
 from mirror.errors import LeftBehindError, NotYetError, UnavailableError
 from mirror.oci import OCTET_STREAM, Descriptor, Digest
-from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S
+from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S, SILENCE_S
+from mirror.peers.piece_downloader import CROWDED_OUT_S
 from mirror.peers.ranking import Search
 from mirror.server.sendfile import STALL_S
 from mirror.swarm.downloading import DOWNLOADS_MAX, Contacts, Downloader, Pace
 from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.uploading import Upload, Uploader
+from mirror.swarm.uploading import Full, Upload, Uploader
 from mirror.transfers.single_flight import PENDING_S
-from tests.benchmark.herd_cluster import ROUND_TRIP_S, Cluster, Node
+from tests.benchmark.herd_cluster import REQUEST_CPU_S, ROUND_TRIP_S, Cluster, Node
 from tests.benchmark.herd_flows import Flow, FlowSocket, Link, Stock
 
 
@@ -68,6 +69,7 @@ class Way:
         self._over = asyncio.Event()
         self.entry = entry
         self.failure = ""
+        self.is_queued = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         connection: Any = self
@@ -131,8 +133,11 @@ class Ways:
                 while not way.failure and not node.moving(digest):
                     await node.began.wait()
         except TimeoutError:
-            search.barren.add(way.entry)
-            raise NotYetError("nobody has anything yet") from None
+            is_queued = way.is_queued or any(map(node.moving, node.ways))
+            if not is_queued:
+                search.barren.add(way.entry)
+            if not (search.progress or (is_queued and search.waited_s >= CROWDED_OUT_S)):
+                raise NotYetError("nobody has anything yet") from None
         if way.failure:
             search.lost.add(way.entry)
             raise UnavailableError(way.failure)
@@ -192,6 +197,7 @@ class PieceNode(Node):
         self.ways[digest] = way
         self.sought_in[digest] = zone
         self._taker(zone).contacts.hear(names)
+        self._taker(zone).ask_first([way.entry])
         self.pump()
 
     def _wanted(self, zone: str) -> list[tuple[Digest, Wanted]]:
@@ -215,7 +221,17 @@ class PieceNode(Node):
                 wanted = self._wanted(zone)
                 if not wanted:
                     break
+                taker.allowance_s = self.cpu.allowance_s()
+                taker.contacts.hear(
+                    way.entry
+                    for digest, way in self.ways.items()
+                    if self.sought_in.get(digest) == zone
+                    and not (self.moving(digest) or way.entry in way.request.missed)
+                )
                 whom = taker.whom(now, wanted)
+                if whom in self._asking:
+                    taker.refused(now)
+                    continue
                 if isinstance(whom, float):
                     if self._timer is None or self._timer.cancelled() or self._timer.when() > whom:
                         if self._timer is not None:
@@ -228,20 +244,30 @@ class PieceNode(Node):
         self._timer = None
         self.pump()
 
-    def _ask(self, whom: str, taker: Downloader, wanted: list[tuple[Digest, Wanted]], now: float) -> None:
+    def _ask(self, whom: str, taker: Downloader, wanted: list[tuple[Digest, Wanted]], now: float) -> None:  # noqa: C901
         loop = asyncio.get_running_loop()
         asked = self.cluster.nodes[whom]
         wanted_bytes = self.pieces[wanted[0][0]].piece_bytes
         self.cluster.asked += 1
         offers = self.giver.contacts.has_free_slot
-        question = f"{whom} {self.cluster.asked}"
-        self._asking[question] = now
+        self._asking[whom] = now
         loop.call_later(taker.late_s, self.pump)
 
         def arrive() -> None:
             if asked.dead:
                 loop.call_later(CONNECT_S if asked.silent else ROUND_TRIP_S / 2, lost)
                 return
+            delay_s, patience_s = asked.cpu.delay_s(REQUEST_CPU_S), SILENCE_S + self.cpu.allowance_s()
+            loop.call_later(min(delay_s, patience_s), serve if delay_s < patience_s else timed_out)
+
+        def timed_out() -> None:
+            del self._asking[whom]
+            taker.lost(whom)
+            for way in self.ways.values():
+                way.request.missed.add(whom)
+            self.pump()
+
+        def serve() -> None:
             answer = asked.giver.answer(wanted, loop.time())
             contacts = asked.giver.contacts
             names = contacts.some(4, self.name)
@@ -252,12 +278,12 @@ class PieceNode(Node):
             loop.call_later(ROUND_TRIP_S / 2, answered, answer, names)
 
         def lost() -> None:
-            del self._asking[question]
+            del self._asking[whom]
             self._lose(whom, taker)
             self.pump()
 
         def answered(answer: Any, names: list[str]) -> None:
-            taker.answered(loop.time() - self._asking.pop(question))
+            taker.answered(loop.time() - self._asking.pop(whom))
             self.cluster.answers[type(answer).__name__] += 1
             if self.dead:
                 if isinstance(answer, Upload):
@@ -265,6 +291,8 @@ class PieceNode(Node):
                 return
             taker.contacts.hear(names)
             if not isinstance(answer, Upload):
+                for way in self.ways.values():
+                    way.is_queued |= way.entry == whom and isinstance(answer, Full)
                 taker.refused(loop.time(), self._taking, self.usual.seconds(wanted_bytes))
             elif (
                 answer.piece in self.pieces[answer.object].coming or self.pieces[answer.object].here >> answer.piece & 1
@@ -276,7 +304,7 @@ class PieceNode(Node):
                 self._take(asked, taker, answer)
             self.pump()
 
-        loop.call_later(ROUND_TRIP_S / 2, arrive)
+        loop.call_later(ROUND_TRIP_S / 2 + self.cpu.delay_s(REQUEST_CPU_S), arrive)
 
     def _take(self, giver: PieceNode, taker: Downloader, gift: Upload[Digest]) -> None:
         loop, digest, piece = asyncio.get_running_loop(), gift.object, gift.piece
@@ -399,9 +427,9 @@ class PieceCluster(Cluster):
 
     nodes: dict[str, PieceNode]  # type: ignore[assignment]
 
-    def __init__(self, *args: Any) -> None:
+    def __init__(self, *args: Any, cpu_share: float | None = None) -> None:
         self.answers: Counter[str] = Counter()
-        super().__init__(*args, node=PieceNode)
+        super().__init__(*args, node=PieceNode, cpu_share=cpu_share)
 
     def put(self, digest: Digest, name: str) -> None:
         super().put(digest, name)

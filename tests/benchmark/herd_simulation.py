@@ -14,6 +14,7 @@ The scenes:
 - `very_late`: the same with 14 s, in three zones;
 - `coordinator`: cold, and the image's coordinators are killed;
 - `layers`: warm, an image of eight layers, of which a runtime pulls three at a time;
+- `busy`: cold, three layers of 30 MB on links of 20 Mbit/s, and each agent has 3 % of a core;
 - `prefetch`: cold, the same image. `--gigabytes 20 --gbit 10` plays a large one on fast links.
 
 `--without` switches a rule of the coordinators off, to see what it brings:
@@ -21,11 +22,12 @@ The scenes:
 - `heir`: one follower waits to take over from a leader that has nothing, instead of following it until the end;
 - `deposed`: a leader that was replaced leads again if it comes further while its successor has nothing;
 - `contest`: of those that lost a leader the most advanced one leads, not the first that asks;
-- `ration`: a few of those that waited too long go to the registry on their own, not all.
+- `ration`: a few of those that waited too long go to the registry on their own, not all;
+- `crowd`: in a large zone, followers are referred to each other, and wait while the leader makes progress.
 
 Times are in units of F/u: the image's bytes by a node's uplink. `herd_cluster` says what is the product and what is
-played, `herd_flows` what the network is taken to be. Nodes take no time to compute, and the herd wants the image within
-100 ms.
+played, `herd_flows` what the network is taken to be. Only in `busy` do nodes take time to compute. The herd wants
+the image within 100 ms.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from pathlib import Path
 
 from mirror.herd import leases
 from mirror.herd.claims import YOUNG_S
+from mirror.herd.plan import Plan
 from mirror.oci import Digest
 from mirror.peers.headers import SLOTS
 from tests.benchmark.figures import figure, quantile
@@ -76,6 +79,9 @@ class Scene:
     leaders_stuck: int = 0
     first_byte_s: float | None = None
     coordinators_killed: int = 0
+    cpu_share: float | None = None
+    gigabytes: float | None = None
+    gbit: float | None = None
     slowest_max: float | None = None
     copies_max: float | None = None
     crossed_max: float | None = None
@@ -92,6 +98,7 @@ SCENES = (
     Scene("very_late", first_byte_s=14.0, leaders_stuck=1, zones=3, slowest_max=5.5, crossed_max=9.0),
     Scene("coordinator", coordinators_killed=2, copies_max=1.5),
     Scene("layers", warm=True, layers=8, slowest_max=2.5),
+    Scene("busy", layers=3, cpu_share=0.03, gigabytes=0.09, gbit=0.02, copies_max=1.1, slowest_max=3.0),
     Scene("prefetch", layers=8, copies_max=1.05, slowest_max=3.0),
 )
 
@@ -112,7 +119,11 @@ def no_ration() -> None:
     leases.Ration.take = lambda *_: True
 
 
-WITHOUT = {"heir": no_heir, "deposed": no_return, "contest": no_contest, "ration": no_ration}
+def no_crowd() -> None:
+    Plan._is_crowd = lambda *_: False
+
+
+WITHOUT = {"crowd": no_crowd, "heir": no_heir, "deposed": no_return, "contest": no_contest, "ration": no_ration}
 
 
 @dataclass(frozen=True)
@@ -155,7 +166,7 @@ class Options(argparse.Namespace):
 async def play(scene: Scene, options: Options) -> Outcome:
     """The herd from its first request until the last node has the image."""
     rng = random.Random(options.seed)
-    image_bytes, uplink = int(options.gigabytes * 1e9), options.gbit * GBIT
+    image_bytes, uplink = int((scene.gigabytes or options.gigabytes) * 1e9), (scene.gbit or options.gbit) * GBIT
     count, size = options.nodes, image_bytes // scene.layers
     unit_s = image_bytes / uplink
     slow = set(rng.sample(range(1, count), int(PART_FAULTY * count))) if scene.faulty else set()
@@ -170,9 +181,9 @@ async def play(scene: Scene, options: Options) -> Outcome:
     ]
     rate = uplink * options.registry
     cluster = (
-        PieceCluster(links, size, unit_s / PIECE_STEPS, rate, SLOTS, options.seed)
+        PieceCluster(links, size, unit_s / PIECE_STEPS, rate, SLOTS, options.seed, cpu_share=scene.cpu_share)
         if options.pieces
-        else Cluster(links, size, unit_s / STEPS, rate, SLOTS, options.seed)
+        else Cluster(links, size, unit_s / STEPS, rate, SLOTS, options.seed, cpu_share=scene.cpu_share)
     )
     if scene.first_byte_s is not None:
         cluster.registry.first_byte_s = scene.first_byte_s
@@ -274,7 +285,8 @@ def show(outcome: Outcome, scene: Scene, options: Options) -> None:
     figure("completion p99", outcome.p99, "F/u")
     slowest = None if scene.slowest_max is None else scene.slowest_max * floor
     figure("completion of the slowest", outcome.slowest, "F/u", slowest)
-    figure("the same", outcome.slowest * options.gigabytes * 1e9 / (options.gbit * GBIT), "s")
+    unit_s = (scene.gigabytes or options.gigabytes) * 1e9 / ((scene.gbit or options.gbit) * GBIT)
+    figure("the same", outcome.slowest * unit_s, "s")
     figure("bytes from the registry", outcome.upstream, "images", scene.copies_max)
     figure("GETs at the registry for each blob", outcome.gets_per_blob, "")
     figure("escapes", outcome.escapes, "")

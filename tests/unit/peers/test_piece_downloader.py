@@ -17,7 +17,7 @@ from mirror.content.gaps import Gaps
 from mirror.content.pieces import GapsPiece
 from mirror.content.socket_to_file import NoRoomError
 from mirror.content.source import Request, read_all
-from mirror.errors import UnavailableError
+from mirror.errors import NotYetError, UnavailableError
 from mirror.observability.metrics import Metrics
 from mirror.oci import Digest, Kind, Repository
 from mirror.peers.piece_downloader import PieceDownloader
@@ -25,7 +25,7 @@ from mirror.peers.piece_question import BEGUN_MAX, PATH, PIECE_HEADER, read_ques
 from mirror.peers.quarantine import Quarantine, TrustedIndex
 from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import Peers
-from mirror.swarm.downloading import DOWNLOADS_MAX, PAUSE_S, UNKNOWN_S, Contacts, Pace
+from mirror.swarm.downloading import DOWNLOADS_MAX, LATE_S, PAUSE_S, UNKNOWN_S, Contacts, Pace
 from mirror.swarm.pieces import Arrival, Pieces, piece_bytes
 from mirror.transfers.spool import Spool, SpoolFile
 from tests.herds import Listed
@@ -37,7 +37,7 @@ HEAD = [f"Content-Range: bytes 0-{SIZE - 1}/{SIZE}", f"Content-Length: {SIZE}", 
 
 
 @asynccontextmanager
-async def taking(directory, script, pace, *, pieces=None, members=None):
+async def taking(directory, script, pace, *, pieces=None, members=None, search=None):
     """A layer that comes in pieces from a scripted leader, which is added to `members`."""
     rng, pieces, members = random.Random(1), pieces or Pieces(SIZE), members or Listed()
     file = Spool(directory, 2 * pieces.size).take(BLOB.digest, pieces.size, verify=False, whole=True)
@@ -51,7 +51,7 @@ async def taking(directory, script, pace, *, pieces=None, members=None):
             Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers,
             aclosing(PieceDownloader(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
         ):
-            yield await taker.open_from([leader], replace(BLOB, gaps=gaps), Search()), gaps
+            yield await taker.open_from([leader], replace(BLOB, gaps=gaps), search or Search()), gaps
     await file.abort()
 
 
@@ -174,3 +174,27 @@ async def test_a_leader_that_has_left_the_cluster_is_not_waited_for(tmp_path):
         while not piece.failure:
             await gaps.changed()
         assert piece.failure.startswith("leader is gone")
+
+
+async def test_a_blob_without_a_piece_yet_is_queued_only_while_the_leader_makes_progress(tmp_path, monkeypatch):
+    monkeypatch.setattr("mirror.peers.piece_downloader.FIRST_S", 0.05)
+    has_nothing = answering("404 Not Found", ["Content-Length: 0", "Connection: close"])
+    async with taking(tmp_path, has_nothing, Pace(), search=Search(progress=True)) as (content, _):
+        assert content.positions == range(SIZE)
+    with pytest.raises(NotYetError):
+        async with taking(tmp_path, has_nothing, Pace()):
+            pass
+
+
+async def test_a_member_that_is_late_gets_no_further_requests(tmp_path):
+    asked = []
+
+    async def late(heard, writer):
+        asked.append(heard.path)
+        await asyncio.sleep(8 * LATE_S)
+        await answering("206 Part", HEAD, bytes(SIZE))(heard, writer)
+
+    async with taking(tmp_path, late, Pace(), search=Search(progress=True)) as (_, gaps):
+        while not gaps.pieces.whole:
+            await gaps.changed()
+    assert sum(PATH in path for path in asked) == 1

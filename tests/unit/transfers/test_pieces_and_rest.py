@@ -121,7 +121,7 @@ async def test_a_node_that_has_all_pieces_by_then_asks_for_the_last_one(tmp_path
 
 
 async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_its_own(tmp_path, monkeypatch):
-    monkeypatch.setattr("mirror.transfers.transfer.FIRST_BYTES_S", 0.01)
+    monkeypatch.setattr("mirror.transfers.transfer.QUEUED_S", 0.01)
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     gaps = Gaps(file, len(DATA))
     gaps.pieces = Pieces(len(DATA), EACH)
