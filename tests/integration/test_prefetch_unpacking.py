@@ -24,7 +24,7 @@ from mirror.prefetch.room import percent_used
 from mirror.prefetch.runtime_puller import RuntimePuller, lease_name
 from mirror.prefetch.staging import RuntimeStager
 from mirror.prefetch.wish import Source, Wish
-from mirror.stores.containerd import client
+from mirror.stores.containerd import client, unpacking
 from tests.integration.test_prefetch import WITHIN_S, has, leases, staged
 from tests.lab.images import HERE, build
 from tests.lab.process import run
@@ -91,6 +91,9 @@ async def test_a_staged_image_stays_while_it_is_needed_and_leaves_nothing_behind
         async with OwnClient(registry.url, None).connect(parse_image_name(image.name)[0], None) as agent:
             new = client.NewContent("layer", lowest, image.layers()[lowest], {})
             await containerd.write("k8s.io", lease, new, partial(agent.read, lowest))
+    async with unpacking.connect(node.socket, "k8s.io") as unpacker:  # and it crashed while it unpacked that layer
+        prepare = unpacking.api.PrepareRequest(snapshotter="overlayfs", key=f"{unpacking._EXTRACT}crashed")
+        await unpacker._call("snapshots.v1.Snapshots/Prepare", prepare, unpacking.api.PrepareResponse, lease)
     await stager.pull(image.pinned, None)
     assert registry.requests_for(lowest) == 1
     assert await stager.has(image.pinned)
@@ -101,6 +104,7 @@ async def test_a_staged_image_stays_while_it_is_needed_and_leaves_nothing_behind
     assert await ends_at() > before + 3600, "it was renewed"
     await node.collect_garbage()
     assert len(await snapshots(node)) == 2
+    assert "crashed" not in await node.ctr("snapshots", "ls")
     assert node.content() == image.objects()
     for verdict.needed, lifetime_s, disk_full in [(False, 3600, False), (True, 3600, True), (None, 1, False)]:
         monkeypatch.setattr(staging, "STAGED_S", lifetime_s)

@@ -48,6 +48,8 @@ ABORT_S_MAX: Final = 1.0
 """For removing an unfinished snapshot. If that takes longer, it goes with its lease."""
 
 _SNAPSHOTTER_TYPE: Final = "io.containerd.snapshotter.v1"
+_EXTRACT: Final = "extract-skvaller-"
+"""How the keys of unfinished snapshots begin."""
 _EXISTS: Final = grpc.StatusCode.ALREADY_EXISTS
 _MISSING: Final = grpc.StatusCode.NOT_FOUND
 
@@ -119,7 +121,7 @@ class Unpacker:
     async def unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
         """Make the snapshot of one layer on top of its `parent`, unless it exists. Raises `BadLayerError` too."""
         # With a fixed key, one agent could commit a snapshot that its successor has only begun to fill.
-        key = f"extract-skvaller-{secrets.token_hex(6)} {layer.chain_id}"
+        key = f"{_EXTRACT}{secrets.token_hex(6)} {layer.chain_id}"
         labels = {"containerd.io/snapshot.ref": layer.chain_id}
         prepare = api.PrepareRequest(snapshotter=snapshotter, key=key, parent=parent, labels=labels)
         prepared = await self._call("snapshots.v1.Snapshots/Prepare", prepare, api.PrepareResponse, lease, fine=_EXISTS)
@@ -177,11 +179,14 @@ class Unpacker:
         await self._call("images.v1.Images/Create", request, Empty, fine=_EXISTS)
 
     async def copy_lease(self, source: str, target: str) -> None:
-        """Make one lease hold the content, unfinished downloads and snapshots that another one holds."""
+        """Make one lease hold the content, unfinished downloads and finished snapshots that another one holds.
+
+        An unfinished snapshot was left by a crash of containerd or the agent, and cannot be continued.
+        """
         request = leases_pb2.ListResourcesRequest(id=source)
         held = await self._call("leases.v1.Leases/ListResources", request, leases_pb2.ListResourcesResponse)
         for resource in held.resources:
-            if resource.type.startswith(("content", "ingests", "snapshots")):
+            if resource.type.startswith(("content", "ingests", "snapshots")) and not resource.id.startswith(_EXTRACT):
                 add = leases_pb2.AddResourceRequest(id=target, resource=resource)
                 await self._call("leases.v1.Leases/AddResource", add, Empty)
 
