@@ -108,7 +108,7 @@ class PodPulls:
     def looking_up(self, request: Request) -> Iterator[None]:
         """A name is asked for. If the answer does not tell of a pull (there is no such image), prefetching goes on."""
         repository, reference = request.repository, request.reference
-        own = request.user_agent == OWN_CLIENT or (self._own is not None and repository == self._own[0])
+        own = request.user_agent == OWN_CLIENT or self._is_own(repository)
         if request.kind is not Kind.MANIFEST or own or self._has(repository, reference):
             yield
             return
@@ -121,7 +121,7 @@ class PodPulls:
 
     def resolved(self, request: Request, digest: Digest) -> asyncio.Event | None:
         """A name was resolved. If a pod wants the image that is being fetched, returns the event of the job's end."""
-        own = self._own is not None and request.repository == self._own[0]
+        own = self._is_own(request.repository)
         if request.kind is not Kind.MANIFEST or own or not request.user_agent.startswith(RUNTIMES):
             return None
         self.named(request.repository, request.reference, digest, request.authorization)
@@ -153,11 +153,15 @@ class PodPulls:
         """Whether this node has an image. The manifest of one that is being fetched may be here already."""
         return (repository, reference) != self._fetched and self._is_here(repository, reference)
 
+    def _is_own(self, repository: Repository) -> bool:
+        """Whether the runtime pulls this for the worker. Docker asks for `localhost:PORT/NAME` as just NAME."""
+        return self._own is not None and str(repository) in {str(self._own[0]), self._own[0].name}
+
     def _is_for_pod(self, answer: ResponseRecord) -> bool:
         request = answer.request
         if request is None or request.user_agent == OWN_CLIENT:
             return False
-        if self._own is None or request.repository != self._own[0]:
+        if self._own is None or not self._is_own(request.repository):
             is_named = answer.method == "HEAD" and request.kind is Kind.MANIFEST and answer.status < 300
             return answer.method == "GET" or (is_named and self._has(request.repository, request.reference) is False)
         if request.kind is Kind.BLOB or (answer.method == "GET" and request.reference != self._own[1]):

@@ -40,8 +40,9 @@ def own_pull(pods):
             pods.ended(record)
 
 
-def test_the_workers_own_pull_is_no_pods(pods):
-    pods.begin(*OWN)
+@pytest.mark.parametrize("prefix", ["", "localhost:29990/"])
+def test_the_workers_own_pull_is_no_pods(pods, prefix):
+    pods.begin(*parse_image_name(f"{prefix}registry.test/lib/app:v1"))
     own_pull(pods)
     assert not pods.came.is_set()
     assert pods.quiet_in_s() == 0
