@@ -29,6 +29,10 @@ COPY_FACTOR_MAX: Final = 4
 """A temporary copy may have this many times `push_bytes_max`, since --image may select a part of the archive."""
 COPY_BYTES_MIN: Final = 16_000_000
 NAMES_SHOWN_MAX: Final = 10
+NAMING_TRIES_MAX: Final = 10
+"""How often an image is given its tag while other clients move that tag."""
+UNNAMED: Final = "unnamed"
+"""The repository of images that have no name in their archive."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -70,6 +74,7 @@ def _load(options: argparse.Namespace) -> int:
     selection = _Selection(options.image) if options.image else None
     bytes_max = max(COPY_BYTES_MIN, COPY_FACTOR_MAX * view["bytes_max"])
     prefix, is_needed = _local_prefix(options.agent)
+    here = prefix if is_needed else ""
     origins: dict[Name, tuple[str, Digest]] = {}
     runnable: dict[Name, Loaded] = {}
     for archive in archives:
@@ -79,7 +84,7 @@ def _load(options: argparse.Namespace) -> int:
                 for image, name in _names(images, options.name, view["registries"], origins):
                     loaded = _load_image(client, name, image, partial(pushed_view, options))
                     pinned = f"{loaded.name}@{loaded.digest}" if isinstance(name.reference, Tag) else str(loaded.name)
-                    print(prefix + pinned if is_needed else pinned, flush=True)
+                    print(here + pinned, flush=True)
                     if image.subject is None:
                         runnable[name] = loaded
         except ArchiveError as error:
@@ -89,7 +94,7 @@ def _load(options: argparse.Namespace) -> int:
     if prefix and runnable and not is_needed:
         example = next(iter(runnable.values())).name
         print(f"With podman or Docker's classic image store, use a name like {prefix}{example}", file=sys.stderr)
-    return _prefetch(options, list(runnable.values())) if options.prefetch else 0
+    return _prefetch(options, [f"{here}{each.name}" for each in runnable.values()]) if options.prefetch else 0
 
 
 def _local_prefix(agent: str) -> tuple[str, bool]:
@@ -150,8 +155,6 @@ def _names(
         if isinstance(pinned := parse_image_name(chosen)[1], Digest) and pinned != images[0].root:
             raise AgentError(f"the archive has {images[0].root}, not {chosen}; give it a tag with --name")
         return [(images[0], cluster_name(_without_digest(chosen), registries))]
-    if not any(each.names for each in images):
-        raise AgentError("an image in the archive has no name; give it one with --name app:dev, or save it by its name")
     return [(image, name) for image in images for name in _own_names(image, registries, origins)]
 
 
@@ -160,7 +163,8 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
     from mirror.push.catalog import Name
 
     if not image.names:
-        print(f"skipped an image without a name; load it with --image {image.root} --name NAME", file=sys.stderr)
+        print("an image has no name, so it is loaded by its digest; --name gives it one", file=sys.stderr)
+        yield cluster_name(f"{registries[0]}/{UNNAMED}@{image.root}", registries)
     names = {cluster_name(text, registries): image_name(text) for text in map(_without_digest, image.names)}
     tagged = {name.repository for name in names if isinstance(name.reference, Tag)}
     for name, origin in names.items():
@@ -177,7 +181,7 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
 
 
 def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]) -> Loaded:
-    from mirror.push.loading import name_image, push_referrers
+    from mirror.push.loading import push_referrers
 
     blobs = {digest: blob for each in (image, *image.referrers) for digest, blob in each.blobs.items()}
     missing = [blob for blob in blobs.values() if not client.has(name.repository, Kind.BLOB, blob.digest)]
@@ -189,8 +193,7 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
             if blob.release:
                 blob.release(blob.size)
         say("waiting for a second copy")
-        earlier = _listed(view(), name)
-        loaded = name_image(client, name, image, Digest.parse(earlier["digest"]) if earlier else None)
+        earlier, loaded = _name_image(client, name, image, view)
         referrers = push_referrers(client, name.repository, image)
     now = view()
     holders: list[str] = _listed(now, loaded.name).get("holders", [])
@@ -202,6 +205,30 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
     lines = ["; ".join(remarks), *_changes(image, loaded, earlier, now["now"]), *_warnings(loaded, now)]
     print("\n".join(printable(f"{name}: {line}") for line in lines), file=sys.stderr)
     return loaded
+
+
+def _name_image(
+    client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]
+) -> tuple[Mapping[str, Any], Loaded]:
+    """Give an image its name. Also returns what the name meant before.
+
+    Another load may add its platform to the tag at the same time. The agent refuses the later of the two. If two agents
+    accept both, one load then finds the other's image under the tag. Either way that load merges again.
+    """
+    from mirror.push.client import RegistryError
+    from mirror.push.loading import name_image
+
+    for _ in range(NAMING_TRIES_MAX):
+        earlier = _listed(view(), name)
+        try:
+            loaded = name_image(client, name, image, Digest.parse(earlier["digest"]) if earlier else None)
+        except RegistryError as error:
+            if error.status != 412:
+                raise
+        else:
+            if _listed(view(), loaded.name).get("digest") in {None, str(loaded.digest)}:
+                return earlier, loaded
+    raise AgentError(f"other clients keep changing {name}; load it again when they are done")
 
 
 def _listed(view: Mapping[str, Any], name: Name) -> Mapping[str, Any]:
@@ -234,9 +261,14 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
     if loaded.platforms and unserved:
         who = "no node can run it" if unserved == nodes else "some nodes cannot run it"
         yield f"warning: {who}: it is for {platforms_text(loaded.platforms)}, not for {platforms_text(unserved)}"
+    if (registry := loaded.name.repository.registry) not in view["registries"]:
+        yield (
+            f"warning: while an agent is down, its node pulls this name from the real {registry}. "
+            f"To prevent that, list {registry} itself in push_registries, beside the pattern"
+        )
 
 
-def _prefetch(options: argparse.Namespace, images: Sequence[Loaded]) -> int:
+def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
     from mirror.commands import prefetch
     from mirror.commands.parser import Parser
     from mirror.prefetch.wish import WISHES_MAX
@@ -244,7 +276,7 @@ def _prefetch(options: argparse.Namespace, images: Sequence[Loaded]) -> int:
     parser: argparse.ArgumentParser = Parser()
     prefetch.add(parser.add_subparsers())
     secret = ["--secret-file", str(options.secret_file)] if options.secret_file else []
-    names, code = [str(each.name) for each in images], 0
+    code = 0
     for start in range(0, len(names), WISHES_MAX):
         some = names[start : start + WISHES_MAX]
         chosen = parser.parse_args(["prefetch", "--wait", "--agent", options.agent, *secret, *some])

@@ -36,6 +36,7 @@ from mirror.push.catalog import Name
 from mirror.push.directory import NoSpaceError
 from mirror.push.manifests import InvalidManifestError
 from mirror.push.names import REGISTRY, InUseError, with_library
+from mirror.push.replicator import MovedError
 from mirror.push.token import ANONYMOUS, read_token
 from mirror.server.request_limits import LARGE_BODY
 
@@ -87,6 +88,7 @@ _REFUSALS: Final[dict[type[Exception], tuple[int, str]]] = {
     InvalidManifestError: (400, "MANIFEST_INVALID"),
     NotFoundError: (400, "MANIFEST_BLOB_UNKNOWN"),
     InUseError: (405, "UNSUPPORTED"),
+    MovedError: (412, "DENIED"),
     NoSpaceError: (413, "DENIED"),  # not 507: clients repeat the upload after a 5xx, and hide the message
     SourceError: (503, "UNAVAILABLE"),
     ClientDisconnect: (400, "BLOB_UPLOAD_INVALID"),
@@ -331,8 +333,14 @@ class PushApi:
             data += chunk
             if len(data) > MANIFEST_BYTES_MAX:
                 raise PushError(413, "MANIFEST_INVALID", f"a manifest may have at most {MANIFEST_BYTES_MAX} bytes")
-        partial = http.query_params.get("partial") == "true"  # from `skvaller load`, to keep a vendor's digest
-        record, holders = await self._names.push(name, bytes(data), http.is_disconnected, partial=partial)
+        query = http.query_params  # from `skvaller load`, to keep a vendor's digest and another load's platforms
+        record, holders = await self._names.push(
+            name,
+            bytes(data),
+            http.is_disconnected,
+            partial=query.get("partial") == "true",
+            replaces=query.get("replaces"),
+        )
         assert record.digest is not None
         self._count("pushed")
         log.info("%s pushed %s (%s); it is on %s", _origin(http), name, record.digest, ", ".join(holders))

@@ -115,9 +115,13 @@ class RegistryClient:
                 if blob.release:
                     blob.release(end)
 
-    def push_manifest(self, name: Name, data: bytes, *, is_partial: bool = False) -> None:
-        """Returns when the push is confirmed. An index that `is_partial` may list manifests that were not pushed."""
-        path = f"/v2/{name.repository}/manifests/{name.reference}{'?partial=true' if is_partial else ''}"
+    def push_manifest(self, name: Name, data: bytes, *, is_partial: bool = False, replaces: str | None = None) -> None:
+        """Returns when the push is confirmed. An index that `is_partial` may list manifests that were not pushed.
+
+        With `replaces`, the agent answers 412 unless the name means that digest, or nothing if it is "".
+        """
+        query = ["partial=true"] * is_partial + [f"replaces={replaces}"] * (replaces is not None)
+        path = f"/v2/{name.repository}/manifests/{name.reference}?{'&'.join(query)}".removesuffix("?")
         with self._send("PUT", path, data, {"Content-Type": manifest_media_type(data) or ""}, CONFIRM_S_MAX):
             pass
 

@@ -34,7 +34,10 @@ class Loaded:
 
 
 def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest | None) -> Loaded:
-    """Push the manifests of an image. `earlier` is what the name has meant so far. Raises `RegistryError`."""
+    """Push the manifests of an image. `earlier` is what the name has meant so far.
+
+    Raises `RegistryError`, with the status 412 if another client has moved the tag from `earlier`.
+    """
     old = _variants(client, name.repository, earlier) if earlier and isinstance(name.reference, Tag) else []
     try:
         return _name(client, name, image, earlier, old)
@@ -65,8 +68,9 @@ def push_referrers(client: RegistryClient, repository: Repository, image: Image)
 
 def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | None, old: list[Variant]) -> Loaded:
     repository, kept = name.repository, kept_variants(old, image.variants)
+    replaces = str(earlier or "") if isinstance(name.reference, Tag) else None
     if earlier is None or not kept:
-        _push(client, name, image)
+        _push(client, name, image, replaces)
         now = _variants(client, repository, image.root) if image.missing else []  # other archives may have the rest
         return Loaded(name, image.root, platforms(now or image.variants))
 
@@ -76,14 +80,14 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
         client.push_manifest(Name(repository, earlier), data, is_partial=is_partial)
         data, is_partial = index_of([*kept, *image.variants]), False
-    client.push_manifest(name, data, is_partial=is_partial)
+    client.push_manifest(name, data, is_partial=is_partial, replaces=replaces)
     return Loaded(name, Digest.of(data), platforms([*kept, *image.variants]), platforms(kept))
 
 
-def _push(client: RegistryClient, name: Name, image: Image) -> None:
+def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None = None) -> None:
     for digest, data in image.manifests.items():
         if digest == image.root:
-            client.push_manifest(name, data, is_partial=bool(image.missing))
+            client.push_manifest(name, data, is_partial=bool(image.missing), replaces=replaces)
         elif not client.has(name.repository, Kind.MANIFEST, digest):
             client.push_manifest(Name(name.repository, digest), data, is_partial=bool(image.missing))
 

@@ -65,12 +65,13 @@ class Names:
         *,
         partial: bool = False,
         renews: Record | None = None,
+        replaces: str | None = None,
     ) -> tuple[Record, list[str]]:
         """Make a name mean a manifest, unless the client has left by then. Returns its record and its holders.
 
         A `partial` index may list manifests that were not pushed. A push that `renews` a record never replaces another.
-        Raises `InvalidManifestError`, `InvalidReferenceError`, and `SourceError`: `NotFoundError` if the manifest
-        lists something that was not pushed.
+        `replaces` is as for `Replicator.commit`. Raises `InvalidManifestError`, `InvalidReferenceError`, `MovedError`,
+        and `SourceError`: `NotFoundError` if the manifest lists something that was not pushed.
         """
         manifest = Manifest.parse(data)
         digest = name.reference if isinstance(name.reference, Digest) else Digest.of(data)
@@ -97,7 +98,7 @@ class Names:
             record = Record(name, digest, sum(sizes.values()), manifest.subject, now, expires_at)
             if renews is not None and record.size < renews.size:
                 raise NotFoundError(f"no node that is up has all of {name}")
-            holders = await self._replicator.commit(record, sizes, is_abandoned, renews)
+            holders = await self._replicator.commit(record, sizes, is_abandoned, renews, replaces)
         await self._absorb(name, manifest)
         return record, holders
 

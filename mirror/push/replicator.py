@@ -79,6 +79,10 @@ class UnconfirmedError(UnavailableError):
     """No second node took the image in time. The message says whether the name has changed."""
 
 
+class MovedError(Exception):
+    """A push was to replace a certain image, and the name means another one. Nothing was changed."""
+
+
 @dataclass(slots=True)
 class _Copy:
     """This node's attempts to take a copy of a record or an offer."""
@@ -129,6 +133,7 @@ class Replicator:
         self._postponed: dict[Name, None] = {}  # the same, at the next sweep
         self._saved_revision = 0
         self._fetching: dict[Digest, asyncio.Event] = {}
+        self._replacing = asyncio.Lock()
         self._repairs = asyncio.Semaphore(REPAIRS_AT_ONCE)
         self.joined = asyncio.Event()
         """Set when this node has heard the records of the others, or has waited long enough."""
@@ -262,17 +267,25 @@ class Replicator:
         objects: Collection[Digest],
         is_abandoned: Callable[[], Awaitable[bool]] | None,
         renews: Record | None = None,
+        replaces: str | None = None,
     ) -> list[str]:
         """Push an image, whose objects are here and pinned. Returns the nodes that have the record.
 
         A push that `renews` a record changes nothing, and returns no nodes, if the name has another record by then.
-        Raises `UnconfirmedError`, and what `Directory.save` raises.
+        `replaces` is the digest that the name has to mean until now, or "" for a new name. Raises `MovedError`,
+        `UnconfirmedError`, and what `Directory.save` raises.
         """
         async with self._offering(offer):
             # The version is chosen only now, so it would beat whatever the client pushed after it gave up.
             if is_abandoned is not None and await is_abandoned():
                 raise UnconfirmedError(f"the client did not wait for a second copy; {_UNCHANGED}")
-            if renews is None:
+            if replaces is not None:
+                async with self._replacing:
+                    known = self.catalog.find(offer.name)
+                    if replaces != (str(known.digest) if known else ""):
+                        raise MovedError(f"another client has changed {offer.name} meanwhile; try again")
+                    record = await self.record(offer, objects)
+            elif renews is None:
                 record = await self.record(offer, objects)
             elif self.catalog.winners.get(offer.name) == renews:
                 record = await self._save(replace(offer, version=renews.version + 1), objects)

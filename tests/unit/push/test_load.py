@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import io
 import json
@@ -9,13 +10,14 @@ import random
 import subprocess
 import sys
 import tarfile
+import threading
 
 import pytest
 
 from mirror.commands.images import image_lines
 from mirror.commands.push_agent import cluster_name
 from mirror.oci import Digest, Kind
-from mirror.push import client
+from mirror.push import client, loading
 from mirror.push.archives.images import REFERENCE
 from mirror.push.client import RegistryClient, RegistryError
 from mirror.settings import installed
@@ -136,11 +138,13 @@ async def test_load_says_what_to_do(tmp_path, capsys, monkeypatch):
     large = tmp_path / "large.tar"
     large.write_bytes(tar(layout({"app:dev": manifest(BASE * 3000)}, BASE * 3000)))
     async with agents(tmp_path, push_bytes_max="1M") as (agent,):
-        for arguments, advice in [((bare,), "--name"), ((large,), "push_bytes_max"), ((tmp_path,), "not an image")]:
+        for arguments, advice in [((large,), "push_bytes_max"), ((tmp_path,), "not an image")]:
             assert await agent.command("load", *arguments) == 1
             assert advice in capsys.readouterr().err
         assert await agent.command("load", bare, "--name", "app:v1") == 0
         assert "this is the only copy" in capsys.readouterr().err
+        assert await agent.command("load", bare) == 0
+        assert capsys.readouterr().out == f"skvaller.internal/unnamed@{Digest.of(manifest(BASE))}\n"
 
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(gzip.compress(old_format()))))
         assert await agent.command("load") == 0
@@ -203,6 +207,42 @@ async def test_archives_for_other_platforms_are_merged_and_a_new_build_replaces_
         assert await pulled(agent, "v1") == rebuilt
 
 
+@pytest.mark.parametrize("is_unnoticed", [False, True], ids=["the agent refuses one", "the agent accepts both"])
+async def test_simultaneous_loads_for_two_platforms_are_merged(tmp_path, monkeypatch, is_unnoticed):
+    vendor, both, name_image, push = (
+        Vendor(),
+        threading.Barrier(2, timeout=60),
+        loading.name_image,
+        RegistryClient.push_manifest,
+    )
+    images = {tmp_path / "own.tar": vendor.image(BASE), tmp_path / "foreign.tar": vendor.image(TOP, FOREIGN)}
+    for path, image in images.items():
+        path.write_bytes(vendor.archive(("app:v1", image)))
+
+    def at_the_same_time(client, name, image, earlier):
+        if earlier is None:
+            both.wait()
+        loaded = name_image(client, name, image, earlier)
+        if earlier is None and is_unnoticed:
+            both.wait()
+        return loaded
+
+    monkeypatch.setattr(loading, "name_image", at_the_same_time)
+    if is_unnoticed:  # as two agents do that have not heard from each other yet
+        monkeypatch.setattr(RegistryClient, "push_manifest", lambda self, name, data, **_: push(self, name, data))
+    async with agents(tmp_path) as (agent,):
+        assert await asyncio.gather(*(agent.command("load", path) for path in images)) == [0, 0]
+        assert await listed(agent, "v1") == digests(*images.values())
+
+
+async def test_load_warns_of_the_fallback_for_a_registry_that_only_a_pattern_lists(tmp_path, load):
+    vendor = Vendor()
+    image = vendor.image(BASE)
+    async with agents(tmp_path, push_registries="*.vendor.test,eu.vendor.test") as (agent,):
+        assert "warning" not in await load(agent, vendor.archive(("eu.vendor.test/app:v1", image)))
+        assert "list us.vendor.test itself" in await load(agent, vendor.archive(("us.vendor.test/app:v1", image)))
+
+
 async def test_an_index_that_the_cluster_refuses_is_trimmed_and_still_merged(tmp_path, load, monkeypatch):
     push = RegistryClient.push_manifest  # an agent of 0.2.0 ignores ?partial
     monkeypatch.setattr(RegistryClient, "push_manifest", lambda self, name, data, **_: push(self, name, data))
@@ -234,9 +274,17 @@ async def test_a_nodes_export_is_loaded_whole_or_in_part(tmp_path, load):
         await load(agent, export, "--image", "app:v1")
         await load(agent, export, "--image", str(Digest.of(unnamed)), "--name", "found:v1")
         assert list(await agent.images()) == ["skvaller.internal/app:v1", "skvaller.internal/found:v1"]
-        assert "skipped an image without a name" in await load(agent, export)
+        assert "loaded by its digest; --name" in await load(agent, export)
+        assert await pulled(agent, unnamed, "/v2/skvaller.internal/unnamed") == unnamed
         names = {name.removeprefix("skvaller.internal/") for name in await agent.images()}
-        assert names == {"app:v1", "found:v1", f"db@{Digest.of(db)}", "db:v2", "tool:latest"}
+        assert names == {
+            "app:v1",
+            "found:v1",
+            f"db@{Digest.of(db)}",
+            "db:v2",
+            "tool:latest",
+            f"unnamed@{Digest.of(unnamed)}",
+        }
 
 
 async def test_no_image_takes_the_place_of_another_unnoticed(tmp_path, load):
