@@ -86,14 +86,14 @@ hosts:
   certsDir: ""
   # Registries that get their own directory, as NAME or NAME=URL. All others use _default.
   registries: []
-  # Mirror only the registries above.
+  # Mirror only the registries above, and pushed names.
   onlyNamed: false
   # What to do with a hosts.toml that already lists mirrors: prepend the agent, append it, or keep the file unchanged.
   mode: prepend
   # How often to check the files for new directories and for changes by other tools.
   intervalSeconds: 600
   # Pods remove the mirror from hosts.toml when they stop. After an uninstall, a hook repeats this on all nodes in case
-  # a pod crashed, and Helm waits this long for it. 0 disables the hook.
+  # a pod crashed, and Helm waits this long for it. 0 disables the hook; then turn push off before you uninstall.
   cleanupSeconds: 30
 
 # Registries that are not at https://<name>, or have a custom CA: a list of {name, url, caFile}. caFile is optional, and
@@ -206,8 +206,11 @@ push:
   bytesMax: 10G
   # Remove an image this many days after its push. 0 keeps it.
   expiryDays: 0
-  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"].
+  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"]. While an
+  # agent is down, its node still contacts a registry that only a pattern lists.
   registries: []
+  # On OpenShift, create the mirror sets that send CRI-O to the agent for these names, without a fallback.
+  mirrorSets: false
 
 # A mirror for builds and CI jobs in pods, behind the Service RELEASE-jobs. See docs/ci-jobs.md.
 jobs:

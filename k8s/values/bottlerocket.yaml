@@ -8,6 +8,8 @@
 # "*" does not cover a registry that has an entry in settings.container-registry.credentials (except docker.io). Add a
 # mirror entry with the name of each such registry.
 #
+# This setting cannot turn off the fallback for pushed names; the chart warns of that.
+#
 # containerd keeps its layers here, so nothing has to be pinned. SELinux is enforced: if it denies the agent
 # containerd's socket, add seLinuxOptions: {type: super_t}.
 #

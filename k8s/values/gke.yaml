@@ -1,7 +1,6 @@
-# Google Kubernetes Engine 1.34.1-gke.2980000 or later (Standard, Linux nodes). containerd does not read certs.d there,
-# and GKE's own Docker Hub mirror prevents setting config_path, so the chart does not write hosts.toml files. List the
-# agent in the runtime configuration of the cluster or node pool (`gcloud container node-pools update POOL
-# --containerd-config-from-file=FILE`), once for each registry and at most 25 times:
+# Google Kubernetes Engine 1.34.1-gke.2980000 or later (Standard, Linux nodes). containerd reads hosts.toml files there
+# only if the runtime configuration of the cluster or node pool has registryHosts. List the agent in it (`gcloud container
+# node-pools update POOL --containerd-config-from-file=FILE`), once for each registry and at most 25 times:
 #
 #     registryHosts:
 #       - server: docker.io
@@ -14,9 +13,8 @@
 # existing ones only with auto-upgrade on, in a maintenance window. The entry stays when the chart is uninstalled;
 # containerd then falls back to the registry.
 #
-# With push.enabled, add such an entry for skvaller.internal and for each name in push.registries. GKE's setting cannot
-# turn the fallback off: while no agent answers, containerd looks these names up in the DNS. So do not list a registry
-# in push.registries that the nodes can reach, and keep skvaller.internal out of your private DNS zones.
+# Such an entry always falls back, which pushed names must not. So with push.enabled, the chart writes their files into
+# GKE's directory itself, and leaves the other files alone. That needs at least one entry in registryHosts.
 #
 # GKE's containerd is reported to discard layers after unpacking them. pinBytesMax keeps the newest and uses that much
 # disk; set it to a quarter of the nodes' disk. Image streaming downloads layers by itself, so they bypass the mirror.
@@ -25,6 +23,7 @@
 # https://cloud.google.com/kubernetes-engine/docs/how-to/customize-containerd-configuration
 # https://cloud.google.com/kubernetes-engine/docs/reference/rest/v1/ContainerdConfig
 hosts:
-  enabled: false
+  certsDir: /etc/containerd/hosts.d
+  onlyNamed: true
 containerd:
   pinBytesMax: 5Gi

@@ -12,10 +12,9 @@
 # 127.0.0.1:29996 to spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift applies this
 # to one node after another. CRI-O falls back to the registry when no agent answers.
 #
-# With push.enabled, add an entry like this to both sets, for skvaller.internal and for each name in push.registries, and
-# add 127.0.0.1:29990 to the insecure registries. CRI-O then never asks the DNS or a real registry for these names:
-#
-#         - {source: skvaller.internal, mirrors: ["127.0.0.1:29990/skvaller.internal"], mirrorSourcePolicy: NeverContactSource}
+# With push.enabled, the chart creates both sets for skvaller.internal and push.registries, with NeverContactSource. Add
+# 127.0.0.1:29990 to the insecure registries too. OpenShift may drain each node when these sets change. Do not list a
+# registry in push.registries from which OpenShift pulls its own images, such as quay.io.
 #
 # OpenShift's firewall rules close the default ports between nodes and open 9000-9999. Its own services do not use the
 # four ports below (https://github.com/openshift/enhancements/blob/master/dev-guide/host-port-registry.md).
@@ -31,6 +30,8 @@ ports:
   publish: 9992
   router: 9993
   metrics: 9994
+push:
+  mirrorSets: true
 registryPorts: [docker.io=29996]
 securityContextConstraints: privileged
 seLinuxOptions:

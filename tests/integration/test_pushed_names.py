@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.agents import CLIENT_PORT, ROUTER_PORT, Agent
 from tests.integration.test_install import SKVALLER
-from tests.lab import Lab, Login
+from tests.lab import Lab, Login, PullError
 from tests.lab.docker import CLASSIC, CONTAINERD_STORE, docker_host, docker_hub
 from tests.lab.front import TokenIssuer
 from tests.lab.pods import SLEEP, publish_pause
@@ -57,6 +57,47 @@ async def test_containerd_pushes_twice_and_gets_the_second_build_and_private_ima
             assert (await node.images())[name] == (await node.images())[image.name]
     assert await agent.metric("skvaller_upstream_bytes_total") > 2 * image.size()  # containerd did not fall back
     assert not [each for each in token_requests if "skvaller-push" in each]
+
+
+async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_means_the_real_registry(lab: Lab):
+    real = await lab.add_registry(f"{lab.gateway}")
+    (node,) = await lab.add_nodes(1)
+    pushed, theirs = await real.publish("app:build", [1000]), await real.publish("app:v1", [1000])
+    await node.pull(pushed.name)
+    flags = ["--push", "true", "--push-dir", node.directory / "pushed", "--push-registries", real.name]
+    agent = Agent(node, f"{node.address}:{ROUTER_PORT}", [], flags)
+    await agent.start()
+    await node.ctr("images", "export", str(node.directory / "app.tar"), pushed.name)
+    secret = ("--secret-file", str(node.directory / "secret"))
+    await agent.command("load", str(node.directory / "app.tar"), "--name", theirs.name, *secret)
+
+    # What GKE writes for registryHosts, and then the command of the chart.
+    (node.certs_d / real.name / "hosts.toml").write_text(f"server = '{real.url}'\n[host]\n[host.'http://{LOCAL}']\n")
+    await agent.command(
+        "configure", "--certs-dir", str(node.certs_d), "--only-named", f"--registry={real.name}=http://{LOCAL}"
+    )
+    # What OpenShift writes for the chart's mirror sets. The lab's registry has a port of its own.
+    lines = ["[[registry]]", f'prefix = "{real.name}"', f'location = "{real.url.removeprefix("http://")}"']
+    lines += ["insecure = true", "blocked = true"]
+    for by in ("digest-only", "tag-only"):
+        lines += ["[[registry.mirror]]", f'location = "{LOCAL}/{real.name}"', "insecure = true"]
+        lines += [f'pull-from-mirror = "{by}"']
+    node.registries_conf.write_text("\n".join(lines))
+
+    real.forget()
+    await node.pull(theirs.name)
+    assert (await node.images())[theirs.name] == (await node.images())[pushed.name]
+    await node.pull(theirs.name, "podman")
+    await node.pull(pushed.pinned, "podman")
+    # Without `_default`, the agent's port works, and nothing listens on another one.
+    await node.pull(f"localhost:{CLIENT_PORT}/{theirs.name}")
+    with pytest.raises(PullError, match="refused"):
+        await node.pull(f"localhost:5555/{APP}:v1")
+    await agent.process.stop()
+    for via in ("cri", "podman"):
+        with pytest.raises(PullError, match="refused"):
+            await node.pull(theirs.name, via)
+    assert not real.exchanges
 
 
 @pytest.mark.timeout(600)  # the first time, Docker is fetched

@@ -7,19 +7,23 @@ import shlex
 import tomllib
 from typing import TYPE_CHECKING
 
+import pytest
+
 from mirror.cli import make_parser
 from mirror.settings.settings import load
-from tests.k8s.test_chart import container, environment
+from tests.k8s.test_chart import container, environment, objects
+from tests.k8s.tools import CHART, ROOT, helm
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 AGENT = "http://127.0.0.1:29990"
+GKE, OPENSHIFT = (f"--values={ROOT}/k8s/values/{name}.yaml" for name in ("gke", "openshift"))
 
 
-def servers_after_the_pod_stopped(certs: Path, values: str) -> dict[str, str]:
+def servers_after_the_pod_stopped(certs: Path, values: str, *files: str) -> dict[str, str]:
     """Run the commands of the `hosts` container, for its start and its stop; returns the `server` of each file."""
-    [script] = container("hosts", f"--set=hosts.certsDir={certs},push.enabled=true,{values}")["args"]
+    [script] = container("hosts", *files, f"--set=hosts.certsDir={certs},push.enabled=true,{values}")["args"]
     stop, start = re.findall(r"skvaller ([^;\n]*)", script)
     for command in (start, stop):
         options = make_parser().parse_args(shlex.split(command))
@@ -47,5 +51,44 @@ def test_a_node_can_pull_the_next_agent_from_a_registry_that_also_takes_pushes(t
     assert servers_after_the_pod_stopped(tmp_path, values) == {"skvaller.internal": AGENT}
 
 
-def test_without_the_uninstall_hook_the_pod_leaves_nothing_behind(tmp_path: Path) -> None:
-    assert servers_after_the_pod_stopped(tmp_path, "hosts.cleanupSeconds=0") == {}
+def test_without_the_uninstall_hook_pushed_names_stay_until_push_is_turned_off(tmp_path: Path) -> None:
+    values = "hosts.cleanupSeconds=0,push.registries={quay.io}"
+    assert servers_after_the_pod_stopped(tmp_path, values) == {"skvaller.internal": AGENT, "quay.io": AGENT}
+    assert servers_after_the_pod_stopped(tmp_path, f"{values},push.enabled=false") == {}
+
+
+def test_on_gke_only_the_files_of_pushed_names_change_and_only_while_push_is_on(tmp_path: Path) -> None:
+    gkes = {name: name for name in ("docker.io", "quay.io")}
+    for name in gkes:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "hosts.toml").write_text(f"server = '{name}'\n[host]\n  [host.'{AGENT}']\n")
+    pushed = dict.fromkeys(("skvaller.internal", "quay.io"), AGENT)
+    assert servers_after_the_pod_stopped(tmp_path, "push.registries={quay.io}", GKE) == gkes | pushed
+    assert servers_after_the_pod_stopped(tmp_path, "push.enabled=false", GKE) == gkes
+
+
+def test_on_openshift_mirror_sets_keep_cri_o_from_the_real_registries() -> None:
+    assert not [kind for kind in objects(OPENSHIFT) if kind.endswith("MirrorSet")]
+    made = objects(OPENSHIFT, "--set=push.enabled=true,push.registries={docker.io,*.example.com,corp.test:5000}")
+    expected = [
+        {"source": name, "mirrors": [f"127.0.0.1:29990/{name}"], "mirrorSourcePolicy": "NeverContactSource"}
+        for name in ("skvaller.internal", "docker.io")
+    ]
+    assert made["ImageTagMirrorSet"]["spec"] == {"imageTagMirrors": expected}
+    assert made["ImageDigestMirrorSet"]["spec"] == {"imageDigestMirrors": expected}
+
+
+@pytest.mark.parametrize(
+    ("values", "warnings"),
+    [
+        ("push.registries={quay.io}", []),
+        ("push.registries={*.corp,registry.example.com}", ["real *.corp", "real registry.example.com"]),
+        ("push.registries={corp:5000},hosts.enabled=false,push.mirrorSets=true", ["real corp:5000"]),
+        ("push.registries={quay.io},hosts.enabled=false", ["DNS for skvaller.internal, quay.io"]),
+        ("hosts.cleanupSeconds=0", ["set push.enabled=false"]),
+    ],
+)
+def test_helm_warns_of_each_fallback_that_it_cannot_prevent(values: str, warnings: list[str]) -> None:
+    said = helm("install", "skvaller", CHART, "--dry-run=client", f"--set=push.enabled=true,{values}", major=4)
+    printed = said.partition("NOTES:")[2].split("WARNING:")[1:]
+    assert all(part in text for part, text in zip(warnings, printed, strict=True))

@@ -166,12 +166,13 @@ volumeMounts:
 {{- end }}
 {{- end }}
 
-{{/* The registries whose names mean pushed images, as far as hosts.toml can name them: it has no patterns. The registry
-     of the agent's own image is left out, because a node must be able to pull that image while no agent runs. */}}
+{{/* The registries whose names mean pushed images, as far as the runtime can be told: it takes no patterns, and a mirror
+     set puts the name into a path, which cannot have a port. The registry of the agent's own image is left out, because a
+     node must be able to pull that image while no agent runs. */}}
 {{- define "skvaller.pushedRegistries" -}}
 {{- if .Values.push.enabled }}skvaller.internal
 {{- range .Values.push.registries }}
-{{- if not (or (regexMatch "[*?]" .) (eq . "skvaller.internal") (eq . (include "skvaller.imageRegistry" $))) }} {{ . }}{{ end }}
+{{- if not (or (regexMatch (ternary "[*?:]" "[*?]" $.Values.push.mirrorSets) .) (eq . "skvaller.internal") (eq . (include "skvaller.imageRegistry" $))) }} {{ . }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -181,8 +182,8 @@ volumeMounts:
 {{- end }}
 
 {{/* The start of a script that defines `configure`, and undoes it when the pod stops. Pushed names keep the agent as their
-     only host, so that containerd asks neither the DNS nor a real registry between two pods. The uninstall hook removes
-     them; without that hook, the pod has to. */}}
+     only host, so that containerd asks neither the DNS nor a real registry between two pods. Only the uninstall hook
+     removes them, or a pod without push: a stopping pod cannot tell an uninstall from an upgrade. */}}
 {{- define "skvaller.configure" -}}
 {{- $agent := printf "http://127.0.0.1:%v" .Values.ports.client }}
 {{- $command := printf "skvaller configure%s" (include "skvaller.certsFlag" .) }}
@@ -194,12 +195,17 @@ volumeMounts:
 {{- range include "skvaller.pushedRegistries" . | splitList " " | compact }}
 {{- $pushed = printf "%s --registry %s=%s" $pushed . $agent }}
 {{- end }}
-{{- if and $pushed .Values.hosts.cleanupSeconds -}}
+{{- $cleanup := printf "skvaller cleanup --only-hosts%s" (include "skvaller.certsFlag" .) }}
+{{- if $pushed -}}
 trap '{{ $command }} --only-named{{ $pushed }}; exit' TERM
 {{- else -}}
-trap 'skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}; exit' TERM
+trap '{{ $cleanup }}; exit' TERM
 {{- end }}
 configure() {
+{{- if and .Values.hosts.onlyNamed (not .Values.hosts.registries) (not $pushed) }}
+  {{ $cleanup }}
+{{- else }}
   {{ $command }} {{- if .Values.hosts.onlyNamed }} --only-named{{ end }} {{- range .Values.hosts.registries }} --registry {{ . }}{{ end }}{{ $pushed }}
+{{- end }}
 }
 {{- end }}

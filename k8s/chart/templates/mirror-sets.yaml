@@ -1,0 +1,20 @@
+{{- include "skvaller.defaults" . -}}
+{{- if and .Values.push.enabled .Values.push.mirrorSets }}
+{{- range $by := list "Tag" "Digest" }}
+---
+# CRI-O gets pushed names from the agent, and never asks the DNS or a real registry for them.
+apiVersion: config.openshift.io/v1
+kind: Image{{ $by }}MirrorSet
+metadata:
+  name: {{ $.Release.Namespace }}-{{ include "skvaller.name" $ }}-pushed
+  labels:
+    {{- include "skvaller.labels" $ | nindent 4 }}
+spec:
+  image{{ $by }}Mirrors:
+    {{- range include "skvaller.pushedRegistries" $ | splitList " " }}
+    - source: {{ . | quote }}
+      mirrors: ["127.0.0.1:{{ $.Values.ports.client }}/{{ . }}"]
+      mirrorSourcePolicy: NeverContactSource
+    {{- end }}
+{{- end }}
+{{- end }}
