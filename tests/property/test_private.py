@@ -6,6 +6,8 @@ rule, have another one, hear of it late, or are of the first release. An oracle 
 
 Content that a member gave away while it knew of no rule is out, and counts as public from then on. What a member of the
 first release gives to the clients of its own node is its own affair, and nothing that the others may give.
+
+Every request also goes to a job agent's mirror port on the same member. That port ignores rules and credentials.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from starlette.datastructures import Headers
 
+from gossip import Config, Node
 from mirror.access.admission import Admission, Switched
 from mirror.access.authorization import Authorization
 from mirror.access.policy import Authorize, Policy, RegistryPolicy
@@ -31,6 +34,8 @@ from mirror.cluster.members import Holder, Target
 from mirror.cluster.protection_exchange import ProtectionExchange
 from mirror.content.source import Content, FirstOf, MemoryBody, Request, read_all
 from mirror.errors import NotFoundError, RefusedError, SourceError
+from mirror.jobs.proofs import Proofs
+from mirror.jobs.public import PublicSource
 from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
 from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import Peers
@@ -139,6 +144,7 @@ class Cluster:
     """Members, and what gossip has told each of them."""
 
     def __init__(self, members: Sequence[tuple[str, bool, bool]]) -> None:
+        self.proofs = Proofs(Node(Config(name="jobs")))
         self.members = [Member(self, number, *each) for number, each in enumerate(members)]
         self.loose: set[Digest] = set()
         """What somebody who may have it brought to a member that knew of no rule, which gives it to its clients."""
@@ -159,6 +165,7 @@ class Cluster:
         for each in self.members:
             self.loose |= {held for held in each.brought if each.is_open(held)}
         request = Request(repository, Kind.BLOB, digest, authorization=client)
+        await self.ask_as_job(member, request)
         try:
             found = await member.admission.open(request)
             data = await read_all(found.body, 100)
@@ -173,6 +180,20 @@ class Cluster:
             member.brought.add(digest)
         elif member.is_open(digest) and not member.old:
             self.out.add(digest)
+
+    async def ask_as_job(self, member: Member, request: Request) -> None:
+        """A job gets exactly what is public. A listed registry that confirms everything opens what a node would."""
+        repository, digest = request.repository, request.digest
+        try:
+            await member.mirror_port.open(request)
+        except SourceError:
+            served = False
+        else:
+            served = True
+        if repository == FORGED:
+            assert not served or self.may_get(member, repository, NOBODY, digest), request
+        else:
+            assert served == (NOBODY in READERS[repository] and digest in HAS[repository]), request
 
 
 class Member:
@@ -196,6 +217,9 @@ class Member:
         sources = FirstOf([self.provenance, self.peers, registries])
         unused: Any = None
         self.admission = Admission(sources, unused, unused, authorization, self.policy)
+        self.mirror_port = PublicSource(
+            sources, self.admission, registries, cluster.proofs, allows=lambda *_: True, last_known=lambda *_: None
+        )
         self.given = self.provenance if old else Switched(self.provenance, self.policy)
 
     def set_rules(self, name: str) -> None:

@@ -2,6 +2,7 @@
 
 The real authorization and HTTP client run against every imitation. The setting is the worst case: the rule says
 `unreachable = "open"`, every object is in flight and so has no owner, and Bob's manifest lists Alice's layers.
+A job agent's mirror port gets the same requests, and serves only what is public.
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ from itertools import product
 
 import pytest
 
+from gossip import Config, Node
 from mirror.access.authorization import Authorization
 from mirror.access.policy import Authorize, Policy, RegistryPolicy, Unreachable
 from mirror.content.listings import ListingRequest
 from mirror.content.source import Content, FirstOf, MemoryBody, Request
 from mirror.errors import SourceError, UnavailableError
+from mirror.jobs.proofs import Proofs
+from mirror.jobs.public import PublicSource
 from mirror.oci import ACCEPT, OCI_MANIFEST, Descriptor, Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
+from tests.fakes import FakeStore
 from tests.lab.registries import KINDS, zot
 from tests.lab.registries.projects import ANSWERS_TO_STRANGERS, PAGE, Projects, with_projects
 from tests.serving import HOST, free_port
@@ -60,18 +65,39 @@ async def is_served(authorization: Authorization, repository: str, client: str |
     return True
 
 
+def mirror_port_of(upstream: Upstream, objects: list[tuple[Kind, bytes]]) -> PublicSource:
+    """A job agent in a cluster that has all the objects."""
+    cluster, proofs = FakeStore(objects={Digest.of(data): data for _, data in objects}), Proofs(Node(Config("jobs")))
+    return PublicSource(cluster, upstream, upstream, proofs, allows=lambda *_: True, last_known=lambda *_: None)
+
+
+async def job_gets(port: PublicSource, repository: str, client: str | None, kind: Kind, data: bytes) -> bool:
+    request = Request(Repository(NAME, repository), kind, Digest.of(data), accept=ACCEPT, authorization=client)
+    try:
+        await port.resolve(request)
+    except SourceError:
+        return False
+    return True
+
+
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 async def test_a_client_gets_exactly_what_the_registry_would_serve_it(kind, monkeypatch):
     monkeypatch.setattr(zot, "FETCHING_S", 0)
     chance = random.Random(kind.name)
     async with with_projects(kind)(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
-        requests = list(product(LAYERS, [ALICE, BOB, None], publish(registry)))
-        authorization = authorization_by(upstream)
+        objects = publish(registry)
+        requests = list(product(LAYERS, [ALICE, BOB, None], objects))
+        authorization, port = authorization_by(upstream), mirror_port_of(upstream, objects)
         for repository, client, (role, data) in chance.sample(requests * 2, 2 * len(requests)):
             registry.to_strangers = chance.choice(list(ANSWERS_TO_STRANGERS))
             may = client == registry.readers[repository] and Digest.of(data) in registry.has[repository]
             served = await is_served(authorization, repository, client, role, data)
             assert served == may, (registry.to_strangers, client, repository, data[:40])
+            assert not await job_gets(port, repository, client, role, data), (registry.to_strangers, data[:40])
+
+        registry.readers["bob/app"] = None  # Bob makes his repository public
+        for role, data in objects:
+            assert await job_gets(port, "bob/app", None, role, data) == (Digest.of(data) in registry.has["bob/app"])
 
 
 @pytest.mark.parametrize("answer", ANSWERS_TO_STRANGERS)
@@ -79,9 +105,10 @@ async def test_no_answer_to_a_stranger_opens_the_registry_but_an_outage_does(ans
     repository = Repository(NAME, "alice/app")
     async with Projects(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
         objects, authorization = publish(registry), authorization_by(upstream)
-        registry.to_strangers = answer
+        registry.to_strangers, port = answer, mirror_port_of(upstream, objects)
         for client, (role, data) in product([BOB, None], objects):
             assert not await is_served(authorization, repository.name, client, role, data)
+            assert not await job_gets(port, repository.name, client, role, data)
         with pytest.raises(SourceError) as failure:
             await authorization.resolve(Request(repository, Kind.MANIFEST, Tag("v1")))
         failures = [failure.value]
@@ -93,3 +120,4 @@ async def test_no_answer_to_a_stranger_opens_the_registry_but_an_outage_does(ans
             assert not (isinstance(error, UnavailableError) and authorization.admits_unasked(repository, None, error))
         await registry.stop()
         assert await is_served(authorization, repository.name, None, *objects[0])
+        assert not await job_gets(port, repository.name, None, *objects[0]), "no rule opens the mirror port"
