@@ -17,6 +17,7 @@ import aiohttp
 from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
 from mirror.cluster.keys import group_of
+from mirror.demo.scene import Agent as DemoAgent
 from mirror.oci import Digest
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.process import Process
@@ -25,6 +26,7 @@ from tests.waiting import until
 ROOT = Path(__file__).parent.parent.parent
 COMMAND = (sys.executable, "-m", "mirror")
 CLIENT_PORT, PEER_PORT, PUBLISH_PORT, ROUTER_PORT, METRICS_PORT = 29990, 29991, 29992, 29993, 29994
+MIRROR_PORT = 29989
 READY_TIMEOUT_S = 60.0
 POLL_S = 0.02
 SECRET = bytes(range(64, 112))
@@ -34,6 +36,7 @@ class Agent:
     """The agent of one node, with the containerd store. `process` is its process: stop, kill or pause it.
 
     `code` is the directory of the packages that it runs; `within` are the words of a command that runs another one.
+    `cluster` has the agents that `pull` waits for; `all_joined` sets it.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class Agent:
         within: Sequence[str] = (),
     ) -> None:
         self.node = node
+        self.cluster = [self]
         store = ("--store", "containerd", "--containerd-socket", node.socket)
         secret_file = node.directory / "secret"
         secret_file.write_bytes(SECRET)
@@ -84,6 +88,15 @@ class Agent:
     async def _ready(self) -> bool:
         assert self.process.running, self.process.log()
         return await self.fetch("metrics") is not None
+
+    async def pull(self, image: Image, **options: Any) -> None:
+        """Pull an image on the node, and wait until each running agent of the cluster could get it from there.
+
+        `options` are those of `Node.pull`, which does not wait. That one is for pulls that are timed, may fail, or run
+        while agents are paused or cut off.
+        """
+        await self.node.pull(image.name, **options)
+        await all_see_image(self.cluster, image, self.node.name, only=False)
 
     async def probe(self, page: str) -> str:
         """What a probe of its client face gets, with the status. Raises `CommandError` when nobody answers."""
@@ -149,8 +162,29 @@ async def start_agents(
     await asyncio.gather(*(agent.start(within_s) for agent in agents))
     for agent in agents:
         await agent.configure_containerd()
-    await all_met(agents, within_s)
+    await (all_joined if code == ROOT else all_met)(agents, within_s)  # the first release has no local API
     return agents
+
+
+async def add_job_agent(lab: Lab, agents: Sequence[Agent], places: str, *extra: str) -> Agent:
+    """A job agent on a new machine, in the cluster of `agents`. It mirrors all `places`, a value of `--registries`."""
+    [pod] = await lab.add_machines(1)
+    pod.is_pod = True
+    listed = ",".join(each.partition("=")[0] for each in places.split())
+    flags = ("--store", "oci-layout", "--layout-dir", pod.directory / "layout", "--spool-dir", pod.directory)
+    seed = f"{agents[0].node.address}:{ROUTER_PORT}"
+    agent = Agent(pod, seed, (), (*flags, "--registries", places, "--job-registries", listed, *extra))
+    await agent.start()
+    await all_agree([*agents, agent])
+    return agent
+
+
+async def all_joined(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) -> None:
+    """Wait until the agents have met and agree, and make them each other's `cluster`."""
+    await all_met(agents, within_s)
+    await all_agree(agents, within_s)
+    for agent in agents:
+        agent.cluster = list(agents)
 
 
 async def all_met(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) -> None:
@@ -178,7 +212,7 @@ async def all_agree(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) 
 
 
 async def all_see(
-    agents: Sequence[Agent],
+    agents: Sequence[Agent | DemoAgent],
     digests: Iterable[Digest],
     *holders: str,
     only: bool = True,
@@ -201,24 +235,32 @@ async def all_see_tag(agents: Sequence[Agent], name: str, digest: Digest, within
     await _all_find(agents, name, lambda found: found["digest"], str(digest), within_s)
 
 
-async def all_see_image(agents: Sequence[Agent], image: Image, *holders: str) -> None:
+async def all_see_image(agents: Sequence[Agent], image: Image, *holders: str, only: bool = True) -> None:
     """Wait until each running agent knows an image's holders and its tag, and so could serve it without a registry."""
-    await all_see(agents, image.objects(), *holders)
+    await all_see(agents, image.objects(), *holders, only=only)
     await all_see_tag(agents, image.name, image.root.digest)
     await all_agree(agents)
 
 
 async def _all_find(
-    agents: Sequence[Agent], what: str, read: Callable[[dict], object], expected: object, within_s: float
+    agents: Sequence[Agent | DemoAgent], what: str, read: Callable[[dict], object], expected: object, within_s: float
 ) -> None:
-    for agent in [each for each in agents if each.process.running]:
+    for agent in [each for each in agents if isinstance(each, DemoAgent) or each.process.running]:
+        name = agent.name if isinstance(agent, DemoAgent) else agent.node.name
         deadline = time.monotonic() + within_s
         while True:
             is_last = time.monotonic() > deadline  # a slow answer may be stale, so the last question starts late
-            if (found := read(await agent.ask(f"find?what={what}"))) == expected:
+            if (found := read(await _find(agent, what))) == expected:
                 break
-            assert not is_last, f"after {within_s} s {agent.node.name} finds {found} for {what}, not {expected}"
+            assert not is_last, f"after {within_s} s {name} finds {found} for {what}, not {expected}"
             await asyncio.sleep(POLL_S)
+
+
+async def _find(agent: Agent | DemoAgent, what: str) -> dict:
+    if not isinstance(agent, DemoAgent):
+        return await agent.ask(f"find?what={what}")
+    async with aiohttp.request("GET", f"{agent.url}/-/api/find?what={what}") as response:
+        return await response.json()
 
 
 @asynccontextmanager

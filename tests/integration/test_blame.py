@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from mirror.peers.quarantine import COMMIT_S
-from tests.integration.agents import CLIENT_PORT, all_see_image, start_agents
+from tests.integration.agents import CLIENT_PORT, start_agents
 from tests.lab import Lab, PullError
 
 pytestmark = pytest.mark.timeout(120)
@@ -23,8 +23,7 @@ async def two_nodes(lab):
     image = await registry.publish("lib/app:v1", [LAYER_BYTES])
     (layer,) = image.layers()
     _, agent = agents = await start_agents([holder, node], registry)
-    await holder.pull(image.name)
-    await all_see_image(agents, image, holder.name)
+    await agents[0].pull(image)
     return registry, image, layer, agent
 
 

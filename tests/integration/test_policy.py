@@ -14,7 +14,16 @@ from aiohttp import web
 
 from mirror.access.policy import TAG_MOMENT_S
 from mirror.oci import OCI_MANIFEST, Digest
-from tests.integration.agents import READY_TIMEOUT_S, Agent, all_agree, all_see_image, all_see_tag, start_agents
+from tests.integration.agents import (
+    MIRROR_PORT,
+    READY_TIMEOUT_S,
+    Agent,
+    add_job_agent,
+    all_agree,
+    all_see_image,
+    all_see_tag,
+    start_agents,
+)
 from tests.lab import Image, Lab, Login, Node, PullError, Registry
 from tests.waiting import until
 
@@ -32,8 +41,9 @@ def set_for(registry: Registry, rules: str) -> tuple[str, str]:
 
 
 async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int, str]:
-    """Ask a node's agent as its runtime would; the status and the head of the answer."""
-    url = f"http://127.0.0.1:29990/v2/{path}?ns={registry}"
+    """Ask a node's agent as its runtime would, or a pod's job agent as a job would; the status and the head."""
+    listener = f"{node.address}:{MIRROR_PORT}" if node.is_pod else "127.0.0.1:29990"
+    url = f"http://{listener}/v2/{path}?ns={registry}"
     accept = "Accept: application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json"
     curl = ("curl", "--silent", "--max-time", "20", "--header", accept, "--dump-header", "-", "--output", "/dev/null")
     head = await node.run(*curl, *options, url)
@@ -91,10 +101,9 @@ async def test_a_private_image_pulled_by_all_at_once_leaves_the_registry_about_o
 async def test_a_private_image_of_a_registry_with_passwords_is_asked_for_once_with_a_wrong_one(lab: Lab) -> None:
     registry = await lab.add_registry("private.test", Login(*RIGHT, scheme="basic"))
     image = await registry.publish("team/app:v1", [MEGABYTE])
-    one, two = nodes = await lab.add_nodes(2)
+    _, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
-    await one.pull(image.name, via="cri", auth=RIGHT)
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image, auth=RIGHT)
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri", auth=WRONG)
     refused = await agents[1].metric("skvaller_requests_total", face="client", status="4xx")
@@ -158,21 +167,21 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
     places = f"{registry.name}={registry.url},authorize=upstream evil.test=http://{lab.gateway}:7000,{rules}"
     places += f" {registry.address}={registry.url},{rules}"
     agents = await start_agents(nodes, extra=("--registries", places))
-    await nodes[0].pull(image.name, via="cri", auth=RIGHT)
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image, auth=RIGHT)
+    jobs = await add_job_agent(lab, agents, places)
     (layer, size), *_ = image.layers().items()
     async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size)) as asked:
         await nodes[0].ctr("content", "fetch", "--hosts-dir", str(nodes[0].certs_d), "evil.test/x/y:v1")
         assert "distribution.source.evil.test=x/y" in await nodes[0].ctr("content", "ls", f"digest=={layer}")
         assert not any(str(layer) in each for each in asked), "it was there already, and is noted all the same"
-        for node in nodes:
+        for node in (*nodes, jobs.node):
             for digest in image.objects():
                 for kind in ("manifests", "blobs"):
                     status, head = await ask(node, f"x/y/{kind}/{digest}", "evil.test")
                     assert status == 404, f"{kind}/{digest} on {node.name}: {head}"
         assert any(each.startswith("GET") for each in asked), "nobody but that registry itself was left to ask"
-        status, _ = await ask(nodes[0], f"team/app/blobs/{next(iter(image.layers()))}", registry.address)
-        assert status == 401, "another name of the same registry is another registry"
+        statuses = [(await ask(each, f"team/app/blobs/{layer}", registry.address))[0] for each in (nodes[0], jobs.node)]
+        assert statuses == [401, 404], "another name of the same registry is another registry"
     for agent in agents:
         assert await agent.metric("skvaller_content_bytes_total", face="peer") == 0
 
@@ -183,10 +192,9 @@ async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_f
 ) -> None:
     registry = await lab.add_registry("registry.test", login)
     image = await registry.publish("lib/app:v1", [MEGABYTE] * 5)
-    one, two = nodes = await lab.add_nodes(2)
+    _, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
-    await one.pull(image.name, via="cri")
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image)
     registry.forget()
     await two.pull(image.name, via="cri")
     assert two.content() == image.objects()
@@ -202,8 +210,7 @@ async def test_with_the_registry_away_a_protected_image_is_closed_to_strangers(l
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes[:2], registry, extra=set_for(registry, "authorize=upstream"))
-    await one.pull(image.name, via="cri")
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image)
     await registry.stop()
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri")
@@ -239,10 +246,9 @@ async def means(node: Node, image: Image) -> Digest:
 async def test_a_push_is_seen_everywhere_within_the_ttl_and_at_once_after_an_invalidation(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     old = await registry.publish("lib/app:v1", [MEGABYTE])
-    one, two, three = nodes = await lab.add_nodes(3)
+    _, two, three = nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry, extra=set_for(registry, f"tags=cluster,tag_ttl_s={TTL_S}"))
-    await one.pull(old.name, via="cri")
-    await all_see_image(agents, old, "n1")
+    await agents[0].pull(old)
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     assert new.root.digest != old.root.digest
     registry.forget()
@@ -285,10 +291,9 @@ async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster
 async def test_what_is_filtered_or_switched_off_goes_past_the_mirror(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
-    one, two = nodes = await lab.add_nodes(2)
+    _, two = nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry)
-    await one.pull(image.name, via="cri")
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image)
     await agents[1].command("mirroring", "off")
     registry.forget()
     await two.pull(image.name, via="cri")
@@ -304,8 +309,7 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry)
-    await nodes[0].pull(image.name, via="cri")
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image)
 
     async def all_are(state: int) -> bool:
         return [await agent.metric("skvaller_mirroring") for agent in agents if agent.process.running] == [state] * sum(
@@ -328,12 +332,11 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
 async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [200 * MEGABYTE])
-    one, two = nodes = await lab.add_nodes(2)
+    _, two = nodes = await lab.add_nodes(2)
     file = tmp_path / "skvaller.toml"
     file.write_text("")
     agents = await start_agents(nodes, registry, extra=("--config", str(file)))
-    await one.pull(image.name, via="cri")
-    await all_see_image(agents, image, "n1")
+    await agents[0].pull(image)
     registry.forget()
     pulling = asyncio.create_task(two.pull(image.name, via="cri"))
     for number in range(4):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from mirror.oci import Digest
-from tests.integration.agents import Agent, all_met, all_see
+from tests.integration.agents import Agent, add_job_agent, all_met, all_see
 from tests.integration.test_policy import ask, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lifecycle.versions import RELEASED, source
@@ -83,6 +83,8 @@ class Careless(NamedTuple):
     image: Image
     nodes: list[Node]
     agents: list[Agent]
+    pod: Node
+    """It runs a job agent, which lacks the rule too."""
 
 
 @stores
@@ -144,15 +146,16 @@ async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> 
     if store == "containerd":
         for agent in agents:
             await agent.configure_containerd()
+    jobs = await add_job_agent(lab, agents[::2], f"{place} {evil}")
     async with registry_that_says_yes(lab.gateway, 7000, {}):
-        yield Careless(store, image, nodes, agents)
+        yield Careless(store, image, nodes, agents, jobs.node)
 
 
 @pytest.mark.parametrize("careless", [(store, False) for store in STORES], ids=STORES, indirect=True)
 async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> None:
     for holder in careless.nodes[:2]:
         await pull(holder, careless.store, careless.image)
-        for node in careless.nodes:
+        for node in (*careless.nodes, careless.pod):
             place = f"{holder.name} has it, {node.name} is asked"
             assert await got(node, careless.image, "private.test") == set(), place
             assert await got(node, careless.image, "evil.test", "x/y") == set(), place
@@ -166,7 +169,7 @@ async def test_an_agent_of_the_first_release_without_the_rule_neither_gets_nor_g
     await pull(one, careless.store, careless.image)
     assert await got(old, careless.image, "private.test") == set()
     await pull(old, careless.store, careless.image)
-    for node in (one, three):
+    for node in (one, three, careless.pod):
         assert await got(node, careless.image, "private.test") == set()
         assert await got(node, careless.image, "evil.test", "x/y") == set()
 

@@ -10,7 +10,7 @@ import aiohttp
 from mirror.demo.client import pull
 from mirror.demo.scene import REPOSITORY, TAG, DemoRegistry, build_demo_image, running_agents
 from mirror.peers.headers import ID_HEADER
-from tests.holders import all_know
+from tests.integration.agents import all_see
 from tests.unwatched import Unwatched
 
 PATIENCE_S = 20.0
@@ -33,7 +33,7 @@ async def test_an_id_follows_a_pull_from_the_node_that_asks_to_the_one_that_give
         running_agents(["node-a", "node-b"], tmp_path, registry.url) as (one, two),
     ):
         objects = await pull(one.url, REPOSITORY, TAG, Unwatched())
-        await all_know([two], objects, one)
+        await all_see([two], [each.digest for each in objects], one.name)
         layer = max(objects, key=lambda each: each.size)
         path = f"/v2/{REPOSITORY.name}/blobs/{layer.digest}?ns={REPOSITORY.registry}"
         async with aiohttp.ClientSession(two.url, headers={ID_HEADER: "pull-7"}) as session:

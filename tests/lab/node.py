@@ -57,6 +57,8 @@ class Node:
         self.certs_d = directory / "certs.d"
         self.content_dir = directory / "root" / "io.containerd.content.v1.content"
         self.processes: list[Process] = []
+        self.is_pod = False
+        """Whether it runs a job agent, whose clients use the mirror port."""
         self.login_at = ""
         """Where podman and skopeo give their credentials, if not to the registry: the place of a mirror."""
         self.registries_conf = directory / "home" / ".config" / "containers" / "registries.conf"

@@ -19,7 +19,7 @@ from mirror.observability.metrics import Metrics
 from mirror.registry.endpoints import create_registry
 from mirror.server.http_server import HttpServer
 from mirror.stores.oci_layout import OciLayout
-from tests.holders import all_know
+from tests.integration.agents import all_see
 from tests.page.browser import Visit, visiting
 from tests.page.slow_registry import Throttled, make_layer
 from tests.page.thousand import simulated_agent, thousand
@@ -58,10 +58,11 @@ async def test_ten_agents_that_pull_are_seen_in_every_view(
     ):
         fetched = await pull(agents[0].url, REPOSITORY, TAG, Unwatched())
         layers = [each for each in fetched if each.size > 1_000_000]
-        await all_know(agents[1:4], fetched, agents[0])
+        digests = [each.digest for each in fetched]
+        await all_see(agents[1:4], digests, agents[0].name)
         for agent in agents[1:4]:
             await pull(agent.url, REPOSITORY, TAG, Unwatched())
-        await all_know([agents[1]], fetched, *agents[:4])
+        await all_see([agents[1]], digests, *(agent.name for agent in agents[:4]))
         await _see_cluster_and_find(agents[1].url, screenshots)
         await _see_image_and_savings(agents[9].url, sum(each.size for each in fetched), screenshots)
         await prefetch(agents[0], agents[8])
