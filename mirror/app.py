@@ -811,6 +811,7 @@ def guard_token(agent: Agent, sources: Sources, itself: str = "") -> list[Middle
 
 def create_job_ports(agent: Agent, sources: Sources) -> list[HttpServer]:
     """A job agent's ports for other pods. Their code is loaded only here."""
+    from mirror.jobs.downloads import Downloads  # noqa: PLC0415
     from mirror.jobs.listeners import create_mirror_app, create_push_app  # noqa: PLC0415
     from mirror.jobs.proofs import Proofs  # noqa: PLC0415
     from mirror.jobs.public import PublicSource  # noqa: PLC0415
@@ -820,8 +821,12 @@ def create_job_ports(agent: Agent, sources: Sources) -> list[HttpServer]:
     settings, face, push = agent.settings, agent.metrics.face("client"), sources.push
     assert sources.pull is not None
     rules = JobRules(settings.job_registries, push.registries if push else (), agent.live.registries, agent.policy)
+
+    def is_remote(digest: Digest) -> bool:
+        return bool(agent.cluster.holders(digest)) and not agent.node.holds(content_key(digest))
+
     public = PublicSource(
-        sources.pull,
+        Downloads(sources.pull, sources.holdings, sources.transfers, is_remote),
         sources.admission,
         sources.upstream,
         Proofs(agent.node),

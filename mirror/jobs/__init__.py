@@ -3,5 +3,6 @@
 A job agent is a member like any other, with the layout store. Its clients are not trusted, so they get two listeners of
 their own, without the local API (`listeners`). One serves public images to anyone (`rules`, `public`, `proofs`). The
 other serves and accepts pushed images, and requires the push token. They are separate because Docker sends its Docker
-Hub password to a mirror that asks for a login. Neither port relays a registry's challenge.
+Hub password to a mirror that asks for a login. Neither port relays a registry's challenge. `downloads` keeps jobs from
+taking the nodes' upload slots.
 """

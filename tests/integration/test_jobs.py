@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import itertools
+import socket
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -13,21 +14,31 @@ import aiohttp
 import pytest
 
 from gossip import ClusterSecret
-from mirror.oci import ACCEPT
+from mirror.jobs.downloads import DOWNLOADS_MAX
+from mirror.oci import ACCEPT, Digest
 from mirror.push.token import PushTokens
-from tests.integration.agents import ROUTER_PORT, SECRET, Agent, all_agree, all_met, all_see_image
+from tests.integration.agents import (
+    MIRROR_PORT,
+    ROUTER_PORT,
+    SECRET,
+    Agent,
+    add_job_agent,
+    all_agree,
+    all_joined,
+    start_agents,
+)
 from tests.lab import Login
 from tests.lab.docker import CLASSIC, CONTAINERD_STORE, docker_host, docker_hub
 from tests.lab.process import CommandError
 from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterable
 
     from tests.lab import Image, Lab, Node, Registry
 
 MEGABYTE = 1_000_000
-MIRROR_PORT, PUSH_PORT = 29989, 29988
+PUSH_PORT = 29988
 ALICE = Login("alice", "alices-password")
 HUB_LOGIN = Login("builder", "hub-password", public=True)
 TOKEN = PushTokens(ClusterSecret(SECRET)).current
@@ -51,7 +62,7 @@ async def start_cluster(lab: Lab, *registries: Registry, listed: str, rules: str
     await first.command(
         "configure", "--certs-dir", str(node.certs_d), "--registry", "skvaller.internal=http://127.0.0.1:29990"
     )
-    await all_met(agents)
+    await all_joined(agents)
     return first, jobs
 
 
@@ -114,8 +125,7 @@ async def test_docker_jobs_cost_one_copy_survive_a_rate_limit_and_deploy_without
     hub = await lab.add_registry("docker.io", HUB_LOGIN)
     base, held = [await hub.publish(f"library/{name}:v1", [MEGABYTE, 9 * MEGABYTE]) for name in ("base", "held")]
     first, jobs = await start_cluster(lab, hub, listed="docker.io")
-    await first.node.pull(held.name)
-    await all_see_image([first, *jobs], held, first.node.name)
+    await first.pull(held)
     push = f"{jobs[0].node.address}:{PUSH_PORT}"
     async with AsyncExitStack() as stack:
         certificate = await stack.enter_async_context(docker_hub(lab, hub))
@@ -170,8 +180,7 @@ async def test_jobs_get_public_images_also_in_an_outage_and_nothing_else(lab: La
     public, secret = await hub.publish("library/base:v1"), await private.publish("team/app:v1")
     await unlisted.publish("team/app:v1")
     first, [one, two] = await start_cluster(lab, hub, private, unlisted, listed="docker.io,private.test", rules=rules)
-    await first.node.pull(secret.name, auth=(ALICE.username, ALICE.password))
-    await all_see_image([first, one, two], secret, first.node.name)
+    await first.pull(secret, auth=(ALICE.username, ALICE.password))
     await copy_image(first.node, f"{one.node.address}:{MIRROR_PORT}/library/base:v1")
 
     names = (
@@ -241,3 +250,73 @@ async def test_the_push_port_needs_the_token_and_job_agents_are_not_nodes(lab: L
         await hub.publish(f"library/large:v{number}", [9 * MEGABYTE] * 3)
         await copy_image(first.node, f"{one.node.address}:{MIRROR_PORT}/library/large:v{number}", number)
     assert sum(file.stat().st_size for file in (one.node.directory / "layout").glob("blobs/*/*")) <= 30 * MEGABYTE
+
+
+@dataclass
+class Flood:
+    """Jobs that ask one job agent for layers. `slow` ones stop reading after the status, and others ask forever."""
+
+    address: str
+    stack: AsyncExitStack
+    served: int = 0
+
+    async def slow(self, repository: str, layers: Iterable[Digest]) -> list[int]:
+        """Two clients for each layer, of which one asks for a range. Returns their statuses."""
+        requests = itertools.product(layers, ("", "Range: bytes=1-\r\n"))
+        return await asyncio.gather(*(self._stall(f"/v2/{repository}/blobs/{each}", more) for each, more in requests))
+
+    async def _stall(self, path: str, header: str) -> int:
+        loop, client = asyncio.get_running_loop(), self.stack.enter_context(socket.socket())
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.setblocking(False)
+        await loop.sock_connect(client, (self.address, MIRROR_PORT))
+        await loop.sock_sendall(client, f"GET {path} HTTP/1.1\r\nHost: jobs\r\n{header}\r\n".encode())
+        return int((await loop.sock_recv(client, 12)).split()[1])
+
+    async def fast(self, repository: str, layer: Digest) -> None:
+        async with aiohttp.ClientSession(f"http://{self.address}:{MIRROR_PORT}") as session:
+            while True:
+                async with session.get(f"/v2/{repository}/blobs/{layer}") as response:
+                    assert response.status in {200, 503}
+                    if response.status == 200:
+                        assert layer.matches(await response.read())
+                        self.served += 1
+                await asyncio.sleep(0.2)
+
+
+async def test_a_flood_of_jobs_does_not_starve_the_nodes_pulls(lab: Lab) -> None:
+    hub = await lab.add_registry("docker.io")
+    # The layers are larger than the sockets' buffers, and outnumber the holder's slots. The last one fits no cache.
+    held = await hub.publish("library/held:v1", [16 * MEGABYTE] * 5 + [45 * MEGABYTE])
+    new = await hub.publish("library/new:v1", [MEGABYTE, 16 * MEGABYTE])
+    holder, other = agents = await start_agents(await lab.add_nodes(2), hub)
+    await holder.pull(held)
+    small = ("--layout-bytes-max", "40M", "--spool-bytes-max", "40M")
+    jobs = await add_job_agent(lab, agents, f"{hub.name}={hub.url}", *small)
+    *layers, largest = sorted(held.layers(), key=held.layers().get)
+    hub.forget()
+
+    async def holder_is_idle() -> bool:
+        return await holder.metric("skvaller_uploads") == 0
+
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        flood = Flood(jobs.node.address, stack)
+        stalling, slots = tasks.create_task(flood.slow("library/held", layers)), [0.0]
+        while not stalling.done():
+            slots.append(await holder.metric("skvaller_uploads"))
+        assert max(slots) <= DOWNLOADS_MAX < await holder.metric("skvaller_upload_slots")
+        assert await holder.metric("skvaller_refused_requests_total", reason="slots") == 0
+        assert stalling.result() == [200, 206] * len(layers)
+        assert await flood.slow("library/held", [largest]) == [503, 503]
+        await until(holder_is_idle, 20)  # although no client has read its layer
+
+        loops = [tasks.create_task(flood.fast("library/held", each)) for each in layers]
+        await other.node.pull(held.name)
+        pulls = [agent.node.pull(new.name) for agent in agents]
+        statuses, *_ = await asyncio.gather(flood.slow("library/new", new.layers()), *pulls)
+        assert statuses == [200, 206] * 2
+        await until(lambda: flood.served >= len(layers))
+        for each in loops:
+            each.cancel()
+    assert layer_bytes(hub, held) < 0.01 * held.size()
+    assert layer_bytes(hub, new) < 1.05 * new.size()
