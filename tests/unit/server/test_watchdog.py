@@ -10,6 +10,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -64,7 +65,7 @@ def accepts(port: int) -> bool:
     return True
 
 
-def test_a_hung_loop_refuses_connections_then_dies() -> None:
+def a_hung_loop_refuses_connections_then_dies() -> None:
     with process(hang_s=60) as (child, port):
         assert accepts(port)
         time.sleep(CLOSE_AFTER_S + 1.5)
@@ -77,7 +78,7 @@ def test_a_hung_loop_refuses_connections_then_dies() -> None:
         assert "time.sleep" in said or "main" in said, "the place where it hangs is told"
 
 
-def test_a_loop_that_turns_again_after_its_listeners_closed_ends_in_order() -> None:
+def a_loop_that_turns_again_after_its_listeners_closed_ends_in_order() -> None:
     with process(hang_s=CLOSE_AFTER_S + 4) as (child, port):
         while accepts(port):
             time.sleep(0.1)
@@ -85,15 +86,18 @@ def test_a_loop_that_turns_again_after_its_listeners_closed_ends_in_order() -> N
         assert child.wait(20) == 33
 
 
-@pytest.mark.parametrize(("hang_s", "patience"), [(1, 1), (CLOSE_AFTER_S + 1, 3)], ids=["usual", "little CPU"])
-def test_a_loop_that_only_pauses_is_left_alone(hang_s: float, patience: float) -> None:
+def a_loop_that_only_pauses_is_left_alone(hang_s: float = 1, patience: float = 1) -> None:
     with process(hang_s, patience) as (child, port):
         time.sleep(hang_s + 2)
         assert accepts(port)
         assert child.poll() is None
 
 
-def test_a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
+def a_loop_with_little_cpu_may_pause_for_longer() -> None:
+    a_loop_that_only_pauses_is_left_alone(CLOSE_AFTER_S + 1, patience=3)
+
+
+def a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
     with process(hang_s=0) as (child, port):
         time.sleep(0.7)
         os.kill(child.pid, signal.SIGSTOP)
@@ -103,3 +107,24 @@ def test_a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
         assert accepts(port)
         with pytest.raises(subprocess.TimeoutExpired):
             child.wait(0.1)
+
+
+CLAIMS = (
+    a_hung_loop_refuses_connections_then_dies,
+    a_loop_that_turns_again_after_its_listeners_closed_ends_in_order,
+    a_loop_that_only_pauses_is_left_alone,
+    a_loop_with_little_cpu_may_pause_for_longer,
+    a_process_that_was_stopped_as_a_whole_did_not_hang,
+)
+
+
+@pytest.fixture(scope="module")
+def outcomes():
+    """The processes mostly sleep, so they all run at the same time."""
+    with ThreadPoolExecutor(len(CLAIMS)) as threads:
+        yield {claim: threads.submit(claim) for claim in CLAIMS}
+
+
+@pytest.mark.parametrize("claim", CLAIMS)
+def test_that(claim, outcomes) -> None:
+    outcomes[claim].result()
