@@ -12,6 +12,8 @@ import tracemalloc
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import pytest
+
 from gossip.config import Config
 from gossip.counters import Counters
 from gossip.errors import DecodeError
@@ -47,7 +49,7 @@ from gossip.wire.messages import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    import pytest
+pytestmark = pytest.mark.no_cover  # tracemalloc would also record each allocation of the tracer, which is slow
 
 FIRST, SECOND = 2_000, 6_000
 """Messages of the two rounds."""
