@@ -266,16 +266,18 @@ def _settings_text(options: argparse.Namespace, machine: Machine, record: Record
     Raises `SettingsError`, `FileTextError` or `InstallError`.
     """
     from mirror.installation.detection import with_detected
-    from mirror.installation.settings_text import HEAD, toml_value, with_settings
+    from mirror.installation.settings_text import HEAD, settings_in, toml_value, with_settings
     from mirror.runtimes.atomic_files import read
 
     defaults = {each.name: None if each.default is MISSING else each.default for each in fields(Settings)}
     flags = {name: getattr(options, name) for name in defaults if name in options and name != "secret_file"}
     load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # refuses wrong values
-    text = read(SETTINGS_FILE)
-    if text is None:
+    text = read(SETTINGS_FILE) or HEAD
+    written = settings_in(text)
+    # An operator may have written the file before the first install, with only rules in it.
+    if "secret_file" not in written and (not written or not RECORD.exists() or options.secret_file):
         files = {"secret_file": SECRET_FILE, "epoch_file": STATE_DIRECTORY / "epoch", "spool_dir": STATE_DIRECTORY}
-        text = with_settings(HEAD, {"address": AUTO} | {name: str(path) for name, path in files.items()})
+        text = with_settings(text, {"address": AUTO} | {name: str(path) for name, path in files.items()} | written)
     text = with_settings(text, {name: toml_value(defaults[name], value) for name, value in flags.items()})
     if _read_settings(text).docker_socket and machine.docker_installed and machine.docker is None:
         raise InstallError("Docker does not answer. Start it and run this command again")
