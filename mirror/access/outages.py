@@ -10,13 +10,13 @@ time.
 
 Some runtimes cannot be asked: podman, and containerd without its CRI plugin. There the agent relies on evidence: a
 runtime pulled from the registry while agents could not, or a server answers with a certificate that the agent rejects.
+Such a certificate at another mirror is evidence for every runtime, because a check shows only the registry behind it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -24,9 +24,10 @@ from mirror.access.policy import TAG_MOMENT_S
 from mirror.access.probes import Probe, Result
 from mirror.access.waiting import SILENT_BUDGET_S, Silences, wait_awake
 from mirror.errors import OverQuotaError, UnavailableError
+from mirror.upstream.refusals import causes, lacks_ca
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+    from collections.abc import Callable, Coroutine
     from typing import Any, TypeVar
 
     from mirror.access.probes import Probes
@@ -40,8 +41,8 @@ log = logging.getLogger("mirror.outages")
 CHECK_S_MAX: Final = 5.0
 """How long a pull waits for a check if the agent failed at once. The runtime usually fails as fast in a real outage."""
 GRACE_S: Final = 0.8
-"""The same if the agent itself waited in vain, as the runtime would in a real outage. Such an outage's first pull takes
-this much longer."""
+"""The same if the agent timed out, as the runtime would in a real outage. The first pull of such an outage takes this
+much longer."""
 AT_ONCE_S: Final = 0.5
 """A failure within this time did not come from waiting."""
 RECHECK_S: Final = 30.0
@@ -49,15 +50,13 @@ RECHECK_S: Final = 30.0
 TASKS_MAX: Final = 256
 """Clients choose the registries, so no new check starts while this many requests of checks are running."""
 
-_CERTIFICATE_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED: every runtime rejects it too
-
 
 class SlowError(UnavailableError):
     """The registry did not answer within the time that a pull of a known tag waits."""
 
 
 class Registries(Protocol):
-    """The agent's own way to the registries (`mirror.upstream.source.Upstream`)."""
+    """The agent's own client for the registries (`mirror.upstream.source.Upstream`)."""
 
     condition: Condition
 
@@ -72,7 +71,7 @@ class Registries(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One question to a registry, asked by the `agent` and by the `runtime`."""
+    """The same request to a registry, sent by the `agent` and by the `runtime`."""
 
     probe: Probe
     begun_at: float
@@ -138,11 +137,13 @@ class Outages:
 
         `check` is one that the caller began while it waited.
         """
-        if _is_caused_by(failure, OverQuotaError):  # a check would only use up more of the limit
+        # A check would use up more of a rate limit, and which side gets the next free request is chance.
+        if _is_caused_by(failure, OverQuotaError):
             return True
         check = check or self.begin(repository)
-        if check is None:
-            return True
+        has_untrusted_mirror = bool(self._condition.untrusted_mirror(repository.registry))
+        if check is None or has_untrusted_mirror:
+            return not has_untrusted_mirror
         await self._wait(check, failure, waited_s)
         if check.agent_was_answered:
             return _may_be_registrys(failure)  # any other failure has passed
@@ -152,7 +153,7 @@ class Outages:
         result = self._result(check)
         if result is Result.UNKNOWN:
             failing_s = self._condition.failing_s(repository.registry)
-            return not (_has_unknown_certificate(failure) or self._pulled_directly(repository.registry, failing_s))
+            return not (lacks_ca(failure) or self._pulled_directly(repository.registry, failing_s))
         return result is Result.FAILED or (result is Result.LISTENING and _is_server_error(failure))
 
     async def _wait(self, check: Check, failure: UnavailableError, waited_s: float) -> None:
@@ -185,7 +186,9 @@ class Outages:
             self._silent.discard(registry)
         result, agent_was_first = self._result(check), check.agent.done()
         why = await check.agent
-        if why and result is Result.ANSWERED and agent_was_first:  # the registry may have come back in between
+        if why and (untrusted := self._condition.untrusted_mirror(registry)):
+            why, result = untrusted, Result.ANSWERED
+        elif why and result is Result.ANSWERED and agent_was_first:  # the registry may have come back in between
             why = await self._registries.probe(repository, check.probe.tag)
         if why and result is Result.ANSWERED:
             if self._condition.mark_cut_off(registry, why):
@@ -222,22 +225,9 @@ def _is_server_error(failure: UnavailableError) -> bool:
 
 
 def _may_be_registrys(failure: UnavailableError) -> bool:
-    """Whether a registry can fail like this for real tags only, as behind a gateway that still asks for a login."""
+    """Whether this failure may affect only real tags, as when a gateway answers 401 for a registry that is down."""
     return isinstance(failure, SlowError) or _is_server_error(failure)
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__
-
-
 def _is_caused_by(error: BaseException, *kinds: type[BaseException]) -> bool:
-    return any(isinstance(each, kinds) for each in _causes(error))
-
-
-def _has_unknown_certificate(error: BaseException) -> bool:
-    return any(
-        isinstance(each, ssl.SSLCertVerificationError) and each.verify_code != _CERTIFICATE_EXPIRED
-        for each in _causes(error)
-    )
+    return any(isinstance(each, kinds) for each in causes(error))

@@ -17,6 +17,7 @@ Source: containerd's core/remotes/docker/resolver.go (`Resolve`).
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import secrets
 from dataclasses import dataclass, field
@@ -25,13 +26,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from starlette.responses import Response
 
-from mirror.errors import Code, UnavailableError, error_body
+from mirror.errors import Code, UnavailableError, error_body, without_credentials
 from mirror.oci import Tag
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from mirror.oci import Repository
+
+log = logging.getLogger("mirror.outages")
 
 PREFIX: Final = "skvaller-reach-"
 PULL_S_MAX: Final = 10.0
@@ -103,6 +106,8 @@ class Probes:
         finally:
             del self._running[probe.tag.name]
         result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
+        if result is Result.FAILED:
+            log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error))
         # A runtime that does not use the mirror is not the client that waits for the result.
         return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
 

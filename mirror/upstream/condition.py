@@ -40,6 +40,8 @@ class _Registry:
     silent_since: float = 0.0
     has_answered: bool = False
     mirror_at: float = float("-inf")
+    untrusted: str = ""
+    untrusted_at: float = float("-inf")
     bytes_s: float = 0.0
     slow_at: float = float("-inf")
     coming: int = 0
@@ -84,6 +86,23 @@ class Condition:
     def mirror_answered(self, name: str) -> bool:
         """Whether that has just happened."""
         return self._clock() - self._of(name).mirror_at < MIRROR_S
+
+    def mirror_untrusted(self, name: str, why: str) -> None:
+        """The agent lacks the CA of one of the registry's other mirrors."""
+        registry = self._of(name)
+        registry.untrusted, registry.untrusted_at = why, self._clock()
+
+    def untrusted_mirror(self, name: str) -> str:
+        """The failure, if that has just happened; otherwise ""."""
+        registry = self._of(name)
+        return registry.untrusted if self._clock() - registry.untrusted_at < MIRROR_S else ""
+
+    def mirror_served(self, name: str) -> None:
+        """One of the registry's other mirrors served a request, so a missing CA no longer cuts off the agent."""
+        registry = self._of(name)
+        if registry.untrusted:
+            registry.untrusted = ""
+            self.reached(name)
 
     def mark_cut_off(self, name: str, why: str) -> bool:
         """Only the runtime reaches the registry; returns whether that is new."""

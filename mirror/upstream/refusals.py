@@ -9,6 +9,7 @@ Source: RFC 9110 sections 10.2.3 (Retry-After) and 5.6.7 (dates); RFC 6585 secti
 from __future__ import annotations
 
 import asyncio
+import ssl
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -35,6 +36,7 @@ REDIRECTED_HEADER: Final = "Skvaller-Redirected-To"
 """Added to a refusal that comes from another host than the registry, after a redirect. It names that host."""
 
 _GATEWAY_ERRORS: Final = frozenset({502, 503, 504})
+_CERTIFICATE_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED: every runtime rejects it too
 
 
 class OutageError(UnavailableError):
@@ -54,6 +56,22 @@ def inconclusive_unless_outage() -> Iterator[None]:
         raise
     except UnavailableError as error:
         raise InconclusiveError(str(error), error.retry_s) from error
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """An error, its cause, and so on."""
+    while error is not None:
+        yield error
+        error = error.__cause__
+
+
+def lacks_ca(error: BaseException) -> bool:
+    """Whether a request failed for a certificate that the runtime may trust, or a file that only the runtime sees."""
+    return any(
+        isinstance(each, FileNotFoundError)
+        or (isinstance(each, ssl.SSLCertVerificationError) and each.verify_code != _CERTIFICATE_EXPIRED)
+        for each in causes(error)
+    )
 
 
 async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:

@@ -47,7 +47,7 @@ from mirror.upstream.condition import Condition
 from mirror.upstream.endpoints import Endpoint
 from mirror.upstream.logins import Logins
 from mirror.upstream.proxies import Proxies
-from mirror.upstream.refusals import OutageError, inconclusive_unless_outage, read_failure
+from mirror.upstream.refusals import OutageError, inconclusive_unless_outage, lacks_ca, read_failure
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -287,18 +287,25 @@ class Upstream:
 
         A mirror's content is verified here if possible: a caller that hashes it later could not try the next mirror.
         """
-        *mirrors, itself = self._registries.endpoints(request.repository.registry)
+        registry = request.repository.registry
+        *mirrors, itself = self._registries.endpoints(registry)
         for mirror in [] if request.past_mirrors else mirrors:
             if mirror.resolves or isinstance(request.reference, Digest):
                 try:
-                    return await self._ask_mirror(mirror, replace(request, hashes=False), ask)
+                    answer = await self._ask_mirror(mirror, replace(request, hashes=False), ask)
                 except (SourceError, TimeoutError) as error:
                     if isinstance(error, RefusedError):
-                        self.condition.mirror_refused(request.repository.registry)
+                        self.condition.mirror_refused(registry)
+                    elif mirror.resolves and lacks_ca(error):
+                        why = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
+                        self.condition.mirror_untrusted(registry, why)
                     if request.authorization is None and _offers_login(mirror, request, error):
                         raise  # the runtime logs in there before any other endpoint is asked
+                else:
+                    self.condition.mirror_served(registry)
+                    return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
-            raise _not_allowed(request.repository.registry)
+            raise _not_allowed(registry)
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
             return await ask(itself, request)
         try:

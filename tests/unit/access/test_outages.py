@@ -55,6 +55,7 @@ class Machine:
     """Whether the registry answers the agent's request for a tag that does not exist, whatever `failure` is."""
     pulled_directly: bool = False
     mirror_is_up: bool = False
+    mirror_is_untrusted: bool = False
     probes: list = field(default_factory=list)
 
     def start(self, **rules: object) -> None:
@@ -77,6 +78,8 @@ class Machine:
     async def resolve(self, request):
         if self.mirror_is_up:
             self.condition.mirror_refused(REPOSITORY.registry)
+        if self.mirror_is_untrusted:
+            self.condition.mirror_untrusted(REPOSITORY.registry, "the certificate is not trusted")
         await asyncio.sleep(self.agent_s)
         if self.failure:
             raise self.failure
@@ -128,6 +131,9 @@ NO_OUTAGE = {
     "one connection was refused": Machine(runtime=Result.UNKNOWN, answers_probe=True),
     "the runtime has a CA for this registry alone": Machine(runtime=Result.LISTENING),
     "podman may have the CA": Machine(UNKNOWN_CA, Result.UNKNOWN),
+    "podman may see the CA's file": Machine(caused_by(FileNotFoundError()), Result.UNKNOWN),
+    "only a mirror is allowed, and the agent lacks its CA": Machine(runtime=Result.FAILED, mirror_is_untrusted=True),
+    "the same behind a firewall that drops": Machine(TIMED_OUT, agent_s=5.5, runtime_s=NEVER, mirror_is_untrusted=True),
     "nerdctl has pulled without the agent": Machine(runtime=Result.UNKNOWN, pulled_directly=True),
 }
 OUTAGE = {
