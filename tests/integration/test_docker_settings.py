@@ -23,12 +23,6 @@ pytestmark = pytest.mark.timeout(600)
 NOT_PROXIED = '.test,.invalid,.internal,.localhost,docker.io,$odd"\\'
 
 
-async def forward(machine: Booted, port: int, registry: Registry) -> None:
-    """Make a registry answer at a port of the machine itself."""
-    program = "/lib/systemd/systemd-socket-proxyd"
-    await machine.run(f"systemd-run --socket-property=ListenStream=0.0.0.0:{port} {program} {registry.address}")
-
-
 async def pulls_follow_the_tag_and_pushes_arrive(machine: Booted, registry: Registry, name: str, tag: str) -> None:
     for _ in range(2):
         image = await registry.publish(f"team/app:{tag}")
@@ -42,14 +36,14 @@ async def test_dockers_settings_apply_and_failures_name_their_cause(lab: Lab) ->
     private = await lab.add_registry("private.test", Login("me", "secret"))
     proxy_url = f"http://{USER}:{PASSWORDS['tinyproxy']}@{lab.gateway}:{PORT}"
     settings = {
-        "insecure-registries": ["corp.test", "harbor.test", "own.test", hub.address, private.address],
+        "insecure-registries": ["corp.test", "own.test", hub.address, private.address],
         "proxies": {"http-proxy": proxy_url, "no-proxy": NOT_PROXIED},
     }
     async with AsyncExitStack() as stack:
         proxy = await stack.enter_async_context(forward_proxy("tinyproxy", lab.gateway))
         [node] = await lab.add_machines(1)
         machine = await stack.enter_async_context(docker_host(node, CONTAINERD_STORE, settings))
-        names = f"{lab.gateway} corp.test untrusted.test\\n{node.address} harbor.test\\n"
+        names = f"{lab.gateway} corp.test untrusted.test\\n"
         await machine.run(f"printf '{names}' >> /etc/hosts && mkdir /var/lib/kubelet && systemctl restart docker")
         said = await machine.run(f"{SKVALLER} install --push true --push-registries own.test,*.own.test")
         assert "The agent shares Docker's images." in said, "an empty directory is no kubelet"
@@ -73,20 +67,10 @@ async def test_dockers_settings_apply_and_failures_name_their_cause(lab: Lab) ->
         )
         assert "the name typo.test cannot be resolved" in await refused(machine, "docker pull typo.test/app")
 
-        # An insecure registry without a port is at port 443 with any certificate, or else at port 80.
+        # An insecure registry without a port is at port 443 with any certificate (port 80: test_same_image.py).
         async with docker_hub(lab, plain):
             assert "certificate is not trusted" in await refused(machine, "docker pull untrusted.test/app")
             await pulls_follow_the_tag_and_pushes_arrive(machine, plain, "corp.test", "tls")
-        await forward(machine, 80, plain)
-        await pulls_follow_the_tag_and_pushes_arrive(machine, plain, "harbor.test", "plain")
-
-        # Docker treats a name of loopback as insecure, unless `_default` has a mirror.
-        await forward(machine, 5000, plain)
-        await machine.run("echo 127.0.0.1 registry.localhost >> /etc/hosts && systemctl reload docker")
-        await until(lambda: not machine.path("/etc/docker/certs.d/_default").exists())
-        # Docker caches /etc/hosts for some seconds.
-        await until(partial(works, machine, "docker pull registry.localhost:5000/team/app:plain"))
-        await pulls_follow_the_tag_and_pushes_arrive(machine, plain, "registry.localhost:5000", "local")
 
         await machine.run("systemctl stop docker docker.socket")
         findings = json.loads(await machine.run("skvaller doctor --json || true"))

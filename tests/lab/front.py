@@ -101,6 +101,10 @@ class Front:
                 allow_redirects=False,
                 skip_auto_headers=("User-Agent", "Accept-Encoding", "Accept"),
             ) as answer:
+                is_hidden = self._issuer and self._issuer.is_hidden(request.path) and "Authorization" in request.headers
+                if is_hidden and answer.status == 401:
+                    response = web.json_response({"errors": [{"code": "NAME_UNKNOWN"}]}, status=404)
+                    return response
                 response.set_status(answer.status)
                 response.headers.extend(_end_to_end(answer.headers))
                 await response.prepare(request)
@@ -127,6 +131,8 @@ class TokenIssuer:
     def __init__(self, username: str, password: str, lifetime_s: int = 300, *, public: bool = False) -> None:
         self._credentials = (username, password)
         self._public = public
+        self.hidden: list[str] = []
+        """Repositories that need the login. The front answers other tokens with 404 instead of 401."""
         self._lifetime_s = lifetime_s
         self._key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, self.issuer)])
@@ -147,6 +153,10 @@ class TokenIssuer:
         """What the registry trusts."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
+    def is_hidden(self, text: str) -> bool:
+        """Whether a path or a scope names a hidden repository."""
+        return any(repository in text for repository in self.hidden)
+
     async def answer(self, request: web.Request) -> web.Response:
         """GET with Basic credentials (or none), or POST with a form, as OAuth 2 clients do."""
         form: Mapping[str, Any] = await request.post() if request.method == "POST" else request.query
@@ -156,8 +166,9 @@ class TokenIssuer:
         if credentials is not None and credentials != self._credentials:
             return web.json_response({"errors": [{"code": "UNAUTHORIZED"}]}, status=401)
         # Nobody in particular gets a token that opens nothing that is private, as with real registries.
-        scopes = str(form.get("scope", "")).split() if credentials or self._public else []
-        token = self._token([_access(scope) for scope in scopes])
+        asked = request.query.getall("scope", []) or [str(form.get("scope", ""))]
+        scopes = " ".join(asked).split() if credentials or self._public else []
+        token = self._token([_access(scope) for scope in scopes if credentials or not self.is_hidden(scope)])
         return web.json_response({"token": token, "access_token": token, "expires_in": self._lifetime_s})
 
     def _token(self, access: list[dict[str, Any]]) -> str:

@@ -49,6 +49,7 @@ class Registry:
         issuer = None
         if login and login.scheme == "bearer":
             issuer = TokenIssuer(login.username, login.password, public=login.public)
+        self._issuer = issuer
         self._front = Front(host, port, f"http://{host}:{port + 1}", issuer)
         directory.mkdir()
         configuration = directory / "config.yml"
@@ -128,6 +129,11 @@ class Registry:
             yield
         finally:
             self._front.refusal = None
+
+    def hide(self, repository: str) -> None:
+        """Make a repository private. Tokens without the login then get 404 for it, as if it did not exist."""
+        assert self._issuer is not None, "only a registry with tokens hides repositories"
+        self._issuer.hidden.append(repository)
 
     def be_away(self, seconds: float) -> None:
         """From now on each answer takes so much longer."""
