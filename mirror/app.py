@@ -615,11 +615,16 @@ def create_prefetching(
     client = OwnClient(url, sources.upstream.token)
     sources.pods.named = following.pulls
 
+    def means(repository: Repository, reference: Reference) -> Digest | None:
+        is_tag = not isinstance(reference, Digest)
+        pushed = sources.push.digest_of_tag(f"{repository}:{reference}") if sources.push and is_tag else None
+        return Digest.parse(pushed) if pushed else meaning(agent, repository, reference)
+
     async def open_stager() -> Stager:
         leaders = Leaders(agent.cluster.roster, sources.parts.of, sources.watch.part_of, settings.spool_bytes_max)
         patient = OwnClient(url, sources.upstream.token, partial(following.await_holder, leaders=leaders))
         if settings.store != CONTAINERD:
-            return LayoutPuller(patient, store, settings.layout_dir, partial(meaning, agent))
+            return LayoutPuller(patient, store, settings.layout_dir, means)
         staging = await in_thread_or_here(import_module, "mirror.prefetch.staging")
         namespace = "moby" if settings.docker_socket else settings.prefetch_namespace
         stager: Stager = staging.RuntimeStager(
@@ -640,7 +645,7 @@ def create_prefetching(
                 settings.prefetch_namespace,
             )
             return puller
-        return LayoutPuller(client, store, settings.layout_dir, partial(meaning, agent))
+        return LayoutPuller(client, store, settings.layout_dir, means)
 
     arrivals = Arrivals(
         store, partial(meaning, agent), lambda digest: agent.node.holds(content_key(digest)), sources.journal.running

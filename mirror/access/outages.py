@@ -110,17 +110,20 @@ class Outages:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def begin(self, repository: Repository) -> Check | None:
-        """Start a check, or join one that has just started. None if no check is possible."""
+        """Start a check, or join one that has just started. None if no check is possible.
+
+        A check that the registry has answered is not joined: the agent may have been cut off since.
+        """
         registry, loop = repository.registry, asyncio.get_running_loop()
-        if registry in self._checks:
-            return self._checks[registry]
+        if (recent := self._checks.get(registry)) and not recent.agent_was_answered:
+            return recent
         probe = Probe(repository)
         url = self._registries.probe_url(repository, probe.tag)
         if url is None or len(self._tasks) >= TASKS_MAX:
             return None
         agent = self._start(self._registries.probe(repository, probe.tag))
         check = self._checks[registry] = Check(probe, loop.time(), agent, self._start(self.probes.ask(probe, url)))
-        loop.call_later(TAG_MOMENT_S, self._checks.pop, registry)
+        loop.call_later(TAG_MOMENT_S, lambda: self._checks.get(registry) is check and self._checks.pop(registry))
         self._start(self._record(check))
         return check
 

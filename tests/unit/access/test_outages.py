@@ -175,6 +175,16 @@ def test_an_outage_is_served_at_most_a_second_later_and_then_without_a_wait(name
     play(OUTAGE[name], scene)
 
 
+def test_a_check_from_just_before_the_agent_was_cut_off_does_not_count() -> None:
+    async def scene(machine: Machine) -> None:
+        machine.outages.begin(REPOSITORY)
+        await asyncio.sleep(0.5)
+        machine.failure = STATUS_503
+        assert (await machine.pull())[0] is None
+
+    play(Machine(None), scene)
+
+
 def test_a_rate_limit_is_not_checked() -> None:
     machine = Machine(OverQuotaError("429", 60))
     assert (play(machine)[0], machine.probes) == (OLD, [])

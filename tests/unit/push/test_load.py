@@ -318,6 +318,19 @@ async def test_load_prints_a_name_that_works_without_containerd(tmp_path, load):
         assert (await load(agent, old_format())).startswith(f"{name}@sha256:")
 
 
+@pytest.mark.parametrize("is_installed", [False, True])
+async def test_load_prefetches_each_build_under_the_name_that_it_prints(tmp_path, load, is_installed):
+    vendor = Vendor()
+    if is_installed:
+        installed.SETTINGS_FILE.touch()
+    async with agents(tmp_path, 2, prefetch_disk_percent_max=100) as (agent, _):
+        for layer in (BASE, TOP):
+            said = await load(agent, vendor.archive(("app:dev", vendor.image(layer))), "--prefetch")
+            assert "2 of 2 nodes have it; 2 fetched it" in said
+        rollouts = json.loads((await agent.send("GET", "/-/prefetch?rollouts")).body)["rollouts"]
+        assert rollouts[0]["images"] == [said.partition("@")[0]]
+
+
 def test_images_says_what_is_wrong():
     image = {"name": "app:v1", "digest": "sha256:1", "size": 1, "holders": [], "copies_wanted": 2, "pushed_at": 0}
     image |= {"expires_at": 5, "lost": True, "declined": {"n1": "not enough free space"}}
