@@ -152,7 +152,7 @@ class Channel:
         until = time.monotonic() + TURN_S
         try:
             self.receive(frames)
-            while not self.closing and time.monotonic() < until and (more := self._next()) is not None:
+            while time.monotonic() < until and (more := self._next()) is not None:
                 self.receive(more)
         finally:
             if not self.closing:
@@ -161,7 +161,7 @@ class Channel:
     def _next(self) -> Frames | None:
         """A message that waits. aiozmq reports a failure when it reads again."""
         try:
-            return self.socket.recv_multipart(zmq.NOBLOCK)
+            return None if self.closing else self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.ZMQError:
             return None
 

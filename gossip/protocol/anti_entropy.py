@@ -55,6 +55,8 @@ class Exchange:
     def __init__(self, state: State, detector: Detector) -> None:
         self.sends: list[tuple[Member, Message]] = []
         self.sync_at = 0.0
+        self.slowdown = 1.0
+        """How many times less often to compare, on a node that is short of CPU."""
         self.incoming: Incoming | None = None
         self._credit, self._taken_at, self._unwaited = CREDIT, 0.0, 0
         self._config = state.config
@@ -78,7 +80,7 @@ class Exchange:
             self._line[name] = None
         self.sync_at = min(self.sync_at, at)
 
-    def tick(self, now: float, soon: float, slowdown: float = 1.0) -> None:
+    def tick(self, now: float, soon: float) -> None:
         """Do what is due; with a member that nobody put in line it may be due as late as `soon`."""
         if (now if self._line else soon) < self.sync_at:
             return
@@ -93,7 +95,7 @@ class Exchange:
             if other is not None and name not in self._asked:
                 self._asked[name], self._again[name] = now + ANSWER_S, now + AGAIN_S
                 self.sends.append((other.member, Compare(self._membership.me, self._hash.fingerprint())))
-        self.sync_at = now + slowdown * self._config.sync_s * self._rng.uniform(0.8, 1.2)
+        self.sync_at = now + self.slowdown * self._config.sync_s * self._rng.uniform(0.8, 1.2)
         if self._line:
             again_at = min((self._again[name] for name in self._line if name in self._again), default=inf)
             self.sync_at = min(self.sync_at, now + ANSWER_S / 4, again_at)

@@ -334,6 +334,7 @@ class Replica:
     def _advance(self, now: float) -> None:
         pause_s = now - self._due()
         self._late_s += (min(max(pause_s, 0.0), PAUSE_S) - self._late_s) / 4
+        self._exchange.slowdown = min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
         if pause_s > PAUSE_S:
             self.membership.excuse(pause_s, now)
             self._detector.excuse(pause_s)
@@ -346,7 +347,7 @@ class Replica:
         self._outputs.extend(self._listening.tick(now))
         self._encounters.tick(now)
         self._detector.tick(now)
-        self._exchange.tick(now, now + REVISE_S / 2 if judging else now, self._slowdown())
+        self._exchange.tick(now, now + REVISE_S / 2 if judging else now)
         self._pull(now)
         self.set.sweep()
 
@@ -386,10 +387,7 @@ class Replica:
     def _flush(self, now: float) -> None:
         for message in self._content.dissemination.take():
             self._publish(message)
-        self._flush_at = now + self._content.dissemination.pause_s(self.config.coalesce_s * self._slowdown())
-
-    def _slowdown(self) -> float:
-        return min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
+        self._flush_at = now + self._content.dissemination.pause_s(self.config.coalesce_s * self._exchange.slowdown)
 
     def _beat(self, now: float) -> None:
         self._heartbeat_at = next_tick(now, self.config.heartbeat_s)
