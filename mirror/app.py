@@ -614,6 +614,7 @@ def create_prefetching(
     url, following = url_of(settings.client_address, settings.client_port), automatic.following
     client = OwnClient(url, sources.upstream.token)
     sources.pods.named = following.pulls
+    kept = FirstOf([store, sources.push.directory]) if sources.push else store  # a pushed copy is not stored twice
 
     def means(repository: Repository, reference: Reference) -> Digest | None:
         is_tag = not isinstance(reference, Digest)
@@ -624,7 +625,7 @@ def create_prefetching(
         leaders = Leaders(agent.cluster.roster, sources.parts.of, sources.watch.part_of, settings.spool_bytes_max)
         patient = OwnClient(url, sources.upstream.token, partial(following.await_holder, leaders=leaders))
         if settings.store != CONTAINERD:
-            return LayoutPuller(patient, store, settings.layout_dir, means)
+            return LayoutPuller(patient, kept, settings.layout_dir, means)
         staging = await in_thread_or_here(import_module, "mirror.prefetch.staging")
         namespace = "moby" if settings.docker_socket else settings.prefetch_namespace
         stager: Stager = staging.RuntimeStager(
@@ -645,7 +646,7 @@ def create_prefetching(
                 settings.prefetch_namespace,
             )
             return puller
-        return LayoutPuller(client, store, settings.layout_dir, means)
+        return LayoutPuller(client, kept, settings.layout_dir, means)
 
     arrivals = Arrivals(
         store, partial(meaning, agent), lambda digest: agent.node.holds(content_key(digest)), sources.journal.running

@@ -70,6 +70,11 @@ class Dissemination:
         """Whether there is anything to publish."""
         return bool(self._claims or self._changes)
 
+    @property
+    def has_claims(self) -> bool:
+        """Whether records of members are among that."""
+        return bool(self._claims)
+
     def pause_s(self, coalesce_s: float) -> float:
         """How long the next publication waits: for less than others when one could not tell of everything."""
         return coalesce_s * (REST_SHARE if self.pending else 1)

@@ -63,8 +63,8 @@ PAUSE_S: Final = 0.5
 """A tick later than this means that this process slept, and that the others' silence is not theirs."""
 LATE_S: Final = 0.02
 SLOWDOWN_MAX: Final = 10.0
-"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes and compares n times less often,
-up to this limit: in a rollout all nodes announce new content, and every publication is work for eight others."""
+"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes content and compares n times less
+often, up to this limit: in a rollout all nodes announce new content, and every publication is work for eight others."""
 TAUGHT_S: Final = 10.0
 """The content that a newcomer is sent in this time is no news to the others, and it does not pass it on. That holds its
 loop a sixth less while it joins (`python -m tests.benchmark.gossip_join`)."""
@@ -110,7 +110,7 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._listening = Listening(self.membership)
-        self._taught_until = self._flush_at = self._heartbeat_at = self._revise_at = self._late_s = 0.0
+        self._taught_until = self._flush_at = self._hold_s = self._heartbeat_at = self._revise_at = self._late_s = 0.0
 
     # Inputs.
 
@@ -362,7 +362,7 @@ class Replica:
             self._encounters.deadline,
             self._detector.deadline,
             self._content.gaps.deadline,
-            self._flush_at if self._content.dissemination.pending else inf,
+            self._publish_at(),
         )
 
     def _revise(self, now: float) -> None:
@@ -387,7 +387,15 @@ class Replica:
     def _flush(self, now: float) -> None:
         for message in self._content.dissemination.take():
             self._publish(message)
-        self._flush_at = now + self._content.dissemination.pause_s(self.config.coalesce_s * self._exchange.slowdown)
+        pause_s = self._content.dissemination.pause_s(self.config.coalesce_s)
+        self._flush_at, self._hold_s = now + pause_s, (self._exchange.slowdown - 1) * pause_s
+
+    def _publish_at(self) -> float:
+        """Only content is held back for lack of CPU. A late refutation would get this node declared down."""
+        dissemination = self._content.dissemination
+        if not dissemination.pending:
+            return inf
+        return self._flush_at + (0.0 if dissemination.has_claims else self._hold_s)
 
     def _beat(self, now: float) -> None:
         self._heartbeat_at = next_tick(now, self.config.heartbeat_s)
@@ -434,7 +442,7 @@ class Replica:
         for name in self.membership.changed:
             self.lookup.outdated(name)
         self.membership.changed.clear()
-        if now >= self._flush_at and self._content.dissemination.pending:
+        if now >= self._publish_at():
             self._flush(now)
         moved, self._encounters.moved = self._encounters.moved, []
         self._outputs.extend(map(Link, moved))

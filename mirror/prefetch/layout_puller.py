@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
     from pathlib import Path
 
+    from mirror.content.source import Source
     from mirror.oci import Digest, Reference, Repository
     from mirror.prefetch.credentials import Login
     from mirror.prefetch.own_client import OwnClient
-    from mirror.stores import Store
 
 
 class LayoutPuller:
@@ -35,7 +35,7 @@ class LayoutPuller:
     def __init__(
         self,
         client: OwnClient,
-        store: Store,
+        store: Source,
         layout_dir: Path,
         meaning: Callable[[Repository, Reference], Digest | None],
     ) -> None:

@@ -124,6 +124,11 @@ class PushService:
         """What the peer port serves: this node's copies, and `others`."""
         return ForPeers(self._images, others)
 
+    @property
+    def directory(self) -> Directory:
+        """This node's copies."""
+        return self._images.directory
+
     def digest_of_tag(self, image: str) -> str | None:
         """What a pushed tag means on this node: a digest, or "" if it is unknown. None for any other image."""
         named, tag = parse_image_name(image)

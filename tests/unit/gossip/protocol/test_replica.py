@@ -821,3 +821,14 @@ def test_who_slept_judges_nobody_by_the_silence_meanwhile_nor_those_better_who_s
     assert 3600.0 <= heard["cyd"] < 3601.0
     assert replica.counters.suspicions == 0
     assert [member.name for member in replica.lookup.members()] == ["ben", "cyd"]
+
+
+@pytest.mark.parametrize(("late_s", "is_slowed"), [(0.0, False), (0.3, True)])
+def test_a_node_whose_ticks_are_late_publishes_content_less_often(late_s: float, is_slowed: bool) -> None:
+    replica, now = started(), 0.0
+    for _ in range(20):
+        now = replica.deadline + late_s
+        replica.tick(now)
+    outputs = [output for step in range(20) for output in replica.add(b"%d" % step, now + 0.11 * step)]
+    published = sum(isinstance(each, Publish) and isinstance(each.message, Deltas) for each in outputs)
+    assert 2 <= published <= 3 if is_slowed else published == 20
