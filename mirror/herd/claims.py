@@ -117,13 +117,15 @@ class Claims:
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
         """The verdict of the first coordinator that answers. If none does in two rounds, lead without a lease.
 
-        A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more.
+        A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more. In a
+        crowd it also allows for the claims of all other nodes, which may be waiting at the same coordinator.
         """
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
             await asyncio.wait([releasing])
         began, ranked = _now() - claim.waited_s, self._coordinators(claim)
-        first, left_s = ranked[0], self._timing.busy_answer_s - self._silent_s(ranked[0])
+        queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
+        first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
         if patient and left_s > 0 and not self.closed_s(first):
             with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, ranked):
                 return await self._ask_or_report(first, claim, left_s)

@@ -10,7 +10,7 @@ FOLLOWING. A round that finds nothing ends in WAITING again. After `Timing.hold_
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -66,6 +66,10 @@ class Timing:
     as long for a registry that is only slow."""
     renew_s: float = RENEW_S
     """How often the leader of a zone checks that it still leads, until it has a source."""
+    referred_s: float = 0.02
+    referred_s_max: float = 8.0
+    """A referred node claims again only after this long for each node of its zone, or when its source fails. Otherwise
+    the waiting nodes of a large zone would keep a busy coordinator from reading the leader's renewals."""
     lost_s: float = 2.0
     """How long a peer that broke off is not asked again, if it can be reached."""
     pause_s: float = 0.1
@@ -93,6 +97,8 @@ class State(Enum):
     """A coordinator's verdict."""
     FOLLOWING = auto()
     """The leader, or a follower that the leader names."""
+    STAYING = auto()
+    """The next try at the follower that this node was referred to, without a new claim."""
     CONFIRMING = auto()
     """The zone's coordinator, while a peer's response is open: only one leader of a zone may accept one."""
     PROBING = auto()
@@ -289,9 +295,9 @@ class Plan:
         self._left_zone = False  # the zone's coordinator let it go
         self._is_authorized = wanted.has_credentials
         self._failure: UnavailableError | None = None
-        self._leader = ""  # the one that this round follows
+        self._verdict = Follow("")  # the one that this round follows
+        self._verdict_s = 0.0
         self._asked_s = 0.0
-        self._leader_moves = False
         self._hold_s = timing.hold_s
         self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
         self._old_holders: frozenset[str] = frozenset()
@@ -330,6 +336,10 @@ class Plan:
                 return self._back_off(seconds, rate_limited=True)
             case State.SEEKING, PeersAnswered():
                 return self._claim(State.CLAIMING, self._scope)
+            case State.FOLLOWING, PeersAnswered() if self._stays_referred():
+                return self._enter(State.STAYING, Sleep(pause_s(self._waited_s, self._rng, timing)))
+            case State.STAYING, Tick():
+                return self._follow(self._verdict)
             case State.FOLLOWING, PeersAnswered():
                 return self._pause()
 
@@ -417,20 +427,22 @@ class Plan:
                 peers.refresh(self._view.closed_s, self._waited_s, self._timing.lost_s)
             case State.CLAIMING, _:
                 peers.absent.clear()
+                self._verdict_s = self._waited_s
             case State.RENEWING | State.CONFIRMING, Lead():
                 self._renewed_s = self._waited_s
             case State.SEEKING | State.FOLLOWING, PeersAnswered(search, holder, error):
                 peers.record(search, error, self._waited_s, self._timing.lost_s)
                 if error is not None:  # a plain error, so that the client is not told to come back in a moment
                     self._failure = UnavailableError(str(error))
-                has_bytes = self._leader_moves if self.state is State.FOLLOWING else isinstance(error, FullError)
+                has_bytes = self._verdict.progress if self.state is State.FOLLOWING else isinstance(error, FullError)
                 if has_bytes and peers.soon and self._is_crowd():
                     self._hold_s = self._timing.progress_hold_s
                 if search.barren:
                     self._idle_s += self._waited_s - self._asked_s
                 if self.state is State.FOLLOWING:
-                    peers.barren = self._leader if self._leader in search.barren | search.absent else ""
-                    peers.promised |= self._leader in search.absent  # the coordinator will find another leader
+                    leader = self._verdict.leader
+                    peers.barren = leader if leader in search.barren | search.absent else ""
+                    peers.promised |= leader in search.absent  # the coordinator will find another leader
                     self._accepted = [] if holder is None else [Note(What.FOLLOWED, "peer", holder)]
                 else:
                     peers.soon |= any(each.target.name in peers.slow for each in self._holders())
@@ -456,7 +468,7 @@ class Plan:
 
     def _follow(self, verdict: Follow) -> list[Action]:
         """Ask only the node that the coordinator names, never others that wait: they might be waiting for this one."""
-        self._leader, self._leader_moves = verdict.leader, verdict.progress and not self._wanted.starved
+        self._verdict = replace(verdict, progress=verdict.progress and not self._wanted.starved)
         self._peers.followed.add(verdict.leader)
         member = self._view.member(verdict.leader)
         if member is None and verdict.referred:
@@ -466,7 +478,7 @@ class Plan:
     def _ask_peers(self, state: State, holders: Iterable[Holder], *, referred: bool = False) -> list[Action]:
         self._asked_s = self._waited_s
         usable = [holder for holder in holders if holder.target.name not in self._peers.lost]
-        progress = state is State.FOLLOWING and self._leader_moves
+        progress = state is State.FOLLOWING and self._verdict.progress
         ask = AskPeers(usable, self._left_s(), self._zone(), self._waited_s - self._idle_s, progress, referred)
         return self._enter(state, ask)
 
@@ -550,6 +562,10 @@ class Plan:
     def _is_crowd(self) -> bool:
         """A stream that resumes needs the most advanced source, which is the leader."""
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
+
+    def _stays_referred(self) -> bool:
+        stay_s = min(self._view.roster().size * self._timing.referred_s, self._timing.referred_s_max, self._left_s())
+        return self._verdict.referred and self._peers.soon and self._waited_s - self._verdict_s < stay_s
 
     def _leads_zone(self) -> bool:
         return Scope.ZONE in self._leases

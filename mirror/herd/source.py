@@ -276,9 +276,10 @@ class _Driver:
         return await self._claims.look(name, Look(self._name, position, rate, pace))
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
-        size = self._request.size
-        # A second copy of a large blob costs more than waiting for a late coordinator.
-        patient = self._plan.state is State.CLAIMING and size is not None and size > VERIFY_FIRST_BYTES_MAX
+        size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
+        # A second copy of a large blob costs more than waiting for a late coordinator. So does one for all of a crowd.
+        is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
+        patient = self._plan.state is State.CLAIMING and is_costly
         try:
             async with asyncio.timeout(ask.timeout_s):
                 return await self._claims.claim(ask.claim, patient=patient)

@@ -59,25 +59,22 @@ QUESTION_CPU_S = 0.0003
 
 
 class Cpu:
-    """An agent's `share` of a core. Work is done in order, and makes the agent's timers late."""
+    """An agent's `share` of a core. The questions of other nodes queue at one socket, and take turns with all other
+    work. Work that finds the agent busy makes its timers late."""
 
     def __init__(self, share: float | None, health: Health) -> None:
         self._share = share
         self._health = health
-        self._busy_until = 0.0
+        self._busy_until = {True: 0.0, False: 0.0}
 
-    def delay_s(self, cpu_s: float) -> float:
+    def delay_s(self, cpu_s: float, *, is_question: bool = False) -> float:
         """Queue some work, and return how long it takes until that is done."""
         if self._share is None:
             return 0.0
-        now = asyncio.get_running_loop().time()
-        self._health.lagged(cpu_s / self._share, now)
-        self._busy_until = max(now, self._busy_until) + cpu_s / self._share
-        return self._busy_until - now
-
-    async def work(self, cpu_s: float) -> None:
-        if seconds := self.delay_s(cpu_s):
-            await asyncio.sleep(seconds)
+        now, until, seconds = asyncio.get_running_loop().time(), self._busy_until, cpu_s / self._share
+        self._health.lagged(seconds + self._health.timing.lag_s_min * (max(until.values()) > now), now)
+        until[is_question] = max(now, until[is_question]) + seconds * (2 if until[not is_question] > now else 1)
+        return until[is_question] - now
 
     def allowance_s(self) -> float:
         return self._health.allowance_s(asyncio.get_running_loop().time())
@@ -350,7 +347,8 @@ class Node:
         return self.cluster.nodes[name].link.zone == self.link.zone
 
     async def serve(self, scope: dict[str, Any], exchange: Exchange) -> None:
-        await self.cpu.work(REQUEST_CPU_S)
+        if delay_s := self.cpu.delay_s(REQUEST_CPU_S):
+            await asyncio.sleep(delay_s)
         if not scope["path"].startswith("/v2/"):  # a sample: that there is an answer is enough
             exchange.head.set_result((404, {}))
             return
@@ -458,10 +456,16 @@ class Members:
             if asked.dead:
                 await asyncio.sleep(timeout_s)
                 raise UnansweredError(name)
-            await asked.cpu.work(QUESTION_CPU_S)
+            if delay_s := asked.cpu.delay_s(QUESTION_CPU_S, is_question=True):
+                # The question is read even if this node has stopped waiting.
+                return await asyncio.shield(self._answer_later(asked, payload, delay_s))
         answer = asked.coordinator.answer(self._node.name, payload)
         await asyncio.sleep(ROUND_TRIP_S / 2 if name != self._node.name else 0)
         return answer
+
+    async def _answer_later(self, asked: Node, payload: bytes, delay_s: float) -> bytes:
+        await asyncio.sleep(delay_s)
+        return asked.coordinator.answer(self._node.name, payload)
 
 
 class CachedRoster(Roster):

@@ -457,6 +457,7 @@ async def only_the_mirror_survives_an_outage(both: Comparison) -> None:
     pulled = await both.pull(APP)
     served = {name: digest for name, digest in pulled.items() if isinstance(digest, str)}
     assert served == {name: last for name in both.hosts if name.endswith("with")}, pulled
+    await both.hub.registry.start()
 
 
 @pytest.mark.timeout(900)
@@ -477,5 +478,5 @@ async def test_a_pull_gives_the_same_image_as_without_the_mirror(lab: Lab) -> No
         await both.move_pull_and_push(app_at(K3D))
         await only_the_runtimes_trust_a_mirror(both)
         await a_repository_is_hidden(both)
-        await agents_are_slow(both)
         await only_the_mirror_survives_an_outage(both)
+        await agents_are_slow(both)  # last, because on a busy machine the watchdog may end an agent
