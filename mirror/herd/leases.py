@@ -10,7 +10,7 @@ All state is soft: the next coordinator learns it from the renewals that it rece
 | `BARREN_S` after its start (in a zone `STARVED_S`) | a follower reports that the leader has no bytes, and none came |
 | as long after the report | the leader has dropped bytes that a follower needs (`mirror.transfers.spool_window`) |
 
-On a coordinator that is short of CPU, the first three limits grow by its allowance (`mirror.peers.health`).
+On a coordinator that is short of CPU, these limits grow by its allowance (`mirror.peers.health`).
 
 A replaced leader may only have been slow. It leads again if it makes progress while its successor has nothing.
 """
@@ -145,7 +145,6 @@ class _Lease:
     begun_with: int = field(init=False)
     further_at: float = float("-inf")
     followers: dict[str, float] = field(default_factory=dict)
-    referrals: Referrals = field(default_factory=Referrals)
 
     def __post_init__(self) -> None:
         self.heard_at, self.begun_with = self.begun_at, self.offset
@@ -157,7 +156,9 @@ class _Lease:
             del self.followers[next(iter(self.followers))]
         return Follow(self.leader)
 
-    def in_crowd(self, member: str, claim: Claim, now: float, allowance_s: float) -> Follow | None:
+    def in_crowd(
+        self, member: str, claim: Claim, referrals: Referrals, now: float, allowance_s: float
+    ) -> Follow | None:
         """Whom a member of a large zone follows. None if the usual rules apply: it has a complaint about the leader, or
         has waited too long for one that makes no progress."""
         is_moving = self.done_at is not None or now - self.further_at <= DOUBTED_S + allowance_s
@@ -165,7 +166,7 @@ class _Lease:
         failed = claim.lost + claim.absent
         if not claim.crowd or self.leader in failed or not (progress or claim.waited_s < PATIENCE_S + allowance_s):
             return None
-        other = self.referrals.refer(member, failed)
+        other = referrals.refer(member, failed)
         if other is None and not progress:
             return None
         return Follow(other or self.follow(member, now).leader, progress, referred=other is not None)
@@ -249,10 +250,12 @@ class _Object:
     contest_since: float | None = None
     contenders: dict[str, int] = field(default_factory=dict)
     escapes: Ration = field(default_factory=lambda: Ration(1, ESCAPES_S))
+    referrals: Referrals = field(default_factory=Referrals)
 
     def lead(self, member: str, offset: int, now: float) -> None:
         """Grant the lease to a member."""
         self.lease = _Lease(member, now, offset, self.barren_s)
+        self.referrals.leads(member)
 
     def still_leads(self, lease: _Lease, claim: Claim, now: float) -> Lead | Wait:
         """The answer to a leader that claims again. It has to wait while another node is about to take over."""
@@ -358,6 +361,7 @@ class Leases:
             known.lease = lease = None
         if lease is not None:
             lease.doubt(member, claim, now)
+            lease.barren_s = known.barren_s + self._allowance_s()
             if verdict := self._follower(lease, member, claim, known, now):
                 return verdict
         if now < known.closed_until:
@@ -380,7 +384,8 @@ class Leases:
         """The answer to a member that does not have the lease; None if it may compete for it."""
         if not self._held(lease, now):
             return lease.late_detour(member, claim, now)
-        return lease.in_crowd(member, claim, now, self._allowance_s()) or _behind(lease, member, claim, known, now)
+        follow = lease.in_crowd(member, claim, known.referrals, now, self._allowance_s())
+        return follow or _behind(lease, member, claim, known, now)
 
     def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
         """How much longer to wait for an unknown leader. Leaders renew at all coordinators, so the time in which the

@@ -149,6 +149,8 @@ class View:
     """For how much longer the registry must not be asked."""
     have: Callable[[], int]
     """How many bytes this node has from the first on. Pieces may arrive while the plan runs."""
+    gets_pieces: Callable[[], bool] = bool
+    """Whether any has begun to arrive since the plan started."""
 
 
 # Events. A coordinator's `Verdict` is one too.
@@ -310,6 +312,10 @@ class Plan:
         self._learn(event)
         timing, view = self._timing, self._view
         match self.state, event:
+            # Pieces began to arrive after the last round had ended.
+            case (State.WAITING, Tick()) | (State.CLAIMING, TimedOut() | Lead(escape=True)) if self._gets_pieces():
+                self._hold_s = max(self._hold_s, self._waited_s + timing.switch_s)
+                return self._follow(replace(self._verdict, progress=True))
             case State.WAITING, Tick() if not self._left_s():
                 return self._fall_back()
             case State.WAITING, Tick() if self._leads_zone() and self._waited_s - self._renewed_s >= timing.renew_s:
@@ -562,6 +568,11 @@ class Plan:
     def _is_crowd(self) -> bool:
         """A stream that resumes needs the most advanced source, which is the leader."""
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
+
+    def _gets_pieces(self) -> bool:
+        name = self._verdict.leader
+        can_follow = bool(name) and name not in self._peers.lost and not (self._leads_zone() or self._wanted.starved)
+        return can_follow and self._view.gets_pieces()
 
     def _stays_referred(self) -> bool:
         stay_s = min(self._view.roster().size * self._timing.referred_s, self._timing.referred_s_max, self._left_s())

@@ -20,18 +20,24 @@ REMEMBERED_MAX: Final = 128
 
 
 class Referrals:
-    """The followers of one lease, in the order of their first claims."""
+    """The followers of one object, in the order of their first claims. It outlasts a change of leader."""
 
     def __init__(self) -> None:
         self._names: list[str] = []
         self._later = 0
+        self._leaders: set[str] = set()
 
     def refer(self, member: str, failed: Collection[str]) -> str | None:
         """The follower that a member should ask, or None for the leader. It skips those that `failed` the member."""
         position = self._position(member) // FAN_OUT - 1
-        while position >= 0 and self._names[position] in failed:
+        while position >= 0 and (self._names[position] in failed or self._names[position] in self._leaders):
             position = position // FAN_OUT - 1
         return self._names[position] if position >= 0 else None
+
+    def leads(self, member: str) -> None:
+        """A follower was granted the lease. If it loses that again, it still waits for the registry's bytes."""
+        if member in self._names:
+            self._leaders.add(member)
 
     def _position(self, member: str) -> int:
         if member in self._names:

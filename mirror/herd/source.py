@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from mirror.cluster.members import Holder
+    from mirror.content.gaps import Gaps
     from mirror.content.source import Request, Source
     from mirror.herd.claims import Claims, Lease
     from mirror.herd.pace import Pace
@@ -127,6 +128,7 @@ class Herd:
             self._out_of_reach,
             partial(self._rate_limits.left_s, registry),
             lambda: max(offset, request.gaps.come) if request.gaps else offset,
+            partial(_gets_pieces, request.gaps, request.gaps.pieces.here) if request.gaps else bool,
         )
         steps = Plan(wanted, view, asyncio.get_running_loop().time(), self._rng, self._timing)
         driver = _Driver(
@@ -300,6 +302,10 @@ class _Driver:
         opened, self._opened = self._opened, None
         if opened is not None:
             await opened.body.aclose()
+
+
+def _gets_pieces(gaps: Gaps, had: int) -> bool:
+    return not gaps.in_order and (bool(gaps.pieces.coming) or gaps.pieces.here != had)
 
 
 class _RateLimits:

@@ -115,7 +115,7 @@ class Timing:
     busy_answer_s: float = 1.5
     """The same when no coordinator answered in `answer_s`, or the blob is large: giving up costs a second copy."""
     claim_s: float = 0.02
-    """In a large zone that grows by this much for each node: two claims, at a coordinator with 3 % of a core."""
+    """In a large zone that grows by this much for each node: three claims, at a coordinator with 5 % of a core."""
     reask_s: float = 5.0
     """How often a silent coordinator is asked whether it answers again."""
 

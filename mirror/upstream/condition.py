@@ -41,6 +41,7 @@ class _Registry:
     has_answered: bool = False
     mirror_at: float = float("-inf")
     untrusted: str = ""
+    untrusted_url: str = ""
     untrusted_at: float = float("-inf")
     bytes_s: float = 0.0
     slow_at: float = float("-inf")
@@ -87,20 +88,20 @@ class Condition:
         """Whether that has just happened."""
         return self._clock() - self._of(name).mirror_at < MIRROR_S
 
-    def mirror_untrusted(self, name: str, why: str) -> None:
+    def mirror_untrusted(self, name: str, why: str, url: str = "") -> None:
         """The agent lacks the CA of one of the registry's other mirrors."""
         registry = self._of(name)
-        registry.untrusted, registry.untrusted_at = why, self._clock()
+        registry.untrusted, registry.untrusted_url, registry.untrusted_at = why, url, self._clock()
 
     def untrusted_mirror(self, name: str) -> str:
         """The failure, if that has just happened; otherwise ""."""
         registry = self._of(name)
         return registry.untrusted if self._clock() - registry.untrusted_at < MIRROR_S else ""
 
-    def mirror_served(self, name: str) -> None:
-        """One of the registry's other mirrors served a request, so a missing CA no longer cuts off the agent."""
+    def mirror_reached(self, name: str, url: str | None = None) -> None:
+        """The mirror at `url` answered, or with None, some mirror served. A missing CA may no longer matter then."""
         registry = self._of(name)
-        if registry.untrusted:
+        if registry.untrusted and url in {None, registry.untrusted_url}:
             registry.untrusted = ""
             self.reached(name)
 

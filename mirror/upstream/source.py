@@ -296,13 +296,14 @@ class Upstream:
                 except (SourceError, TimeoutError) as error:
                     if isinstance(error, RefusedError):
                         self.condition.mirror_refused(registry)
+                        self.condition.mirror_reached(registry, mirror.url)
                     elif mirror.resolves and lacks_ca(error):
                         why = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
-                        self.condition.mirror_untrusted(registry, why)
+                        self.condition.mirror_untrusted(registry, why, mirror.url)
                     if request.authorization is None and _offers_login(mirror, request, error):
                         raise  # the runtime logs in there before any other endpoint is asked
                 else:
-                    self.condition.mirror_served(registry)
+                    self.condition.mirror_reached(registry)
                     return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise _not_allowed(registry)

@@ -14,7 +14,7 @@ The scenes:
 - `very_late`: the same with 14 s, in three zones;
 - `coordinator`: cold, and the image's coordinators are killed;
 - `layers`: warm, an image of eight layers, of which a runtime pulls three at a time;
-- `busy`: cold, three layers of 30 MB on links of 20 Mbit/s, and each agent has 3 % of a core;
+- `busy`: cold, three layers of 30 MB on links of 20 Mbit/s, and each agent has 5 % of a core, as the chart requests;
 - `prefetch`: cold, the same image. `--gigabytes 20 --gbit 10` plays a large one on fast links.
 
 `--without` switches a rule of the coordinators off, to see what it brings:
@@ -80,6 +80,8 @@ class Scene:
     first_byte_s: float | None = None
     coordinators_killed: int = 0
     cpu_share: float | None = None
+    registry: float = 1.0
+    """Limits each connection further. Otherwise the first layer that a node leads would take all of its downlink."""
     gigabytes: float | None = None
     gbit: float | None = None
     slowest_max: float | None = None
@@ -98,7 +100,7 @@ SCENES = (
     Scene("very_late", first_byte_s=14.0, leaders_stuck=1, zones=3, slowest_max=5.5, crossed_max=9.0),
     Scene("coordinator", coordinators_killed=2, copies_max=1.5),
     Scene("layers", warm=True, layers=8, slowest_max=2.5),
-    Scene("busy", layers=3, cpu_share=0.03, gigabytes=0.09, gbit=0.02, copies_max=1.1, slowest_max=3.0),
+    Scene("busy", layers=3, cpu_share=0.05, registry=1 / 3, gigabytes=0.09, gbit=0.02, copies_max=1.1, slowest_max=3.0),
     Scene("prefetch", layers=8, copies_max=1.05, slowest_max=3.0),
 )
 
@@ -179,7 +181,7 @@ async def play(scene: Scene, options: Options) -> Outcome:
         )
         for number in range(count)
     ]
-    rate = uplink * options.registry
+    rate = uplink * options.registry * scene.registry
     cluster = (
         PieceCluster(links, size, unit_s / PIECE_STEPS, rate, SLOTS, options.seed, cpu_share=scene.cpu_share)
         if options.pieces

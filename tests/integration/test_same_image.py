@@ -107,7 +107,7 @@ class Hub:
 
     async def _forward(self, reader, writer, port: int = 0) -> None:
         async def copy(source, target) -> None:
-            with suppress(OSError):
+            with suppress(OSError, RuntimeError):  # uvloop raises the second for a closed connection
                 while data := await source.read(1 << 16):
                     target.write(data)
             target.transport.abort()

@@ -8,10 +8,10 @@ import pytest
 
 from mirror.herd.leases import DOUBTED_S, PATIENCE_S, RENEW_S, SEVERAL, Leases
 from mirror.herd.messages import Follow, Lead
-from mirror.herd.plan import TIMING, State, Tick
+from mirror.herd.plan import TIMING, State, Tick, TimedOut
 from mirror.herd.referrals import FAN_OUT, REMEMBERED_MAX, Referrals
 from tests.unit.herd.test_leases import Desk
-from tests.unit.herd.test_plan import BARREN, ESCAPE, NOTHING, TO_CLAIMING, Node
+from tests.unit.herd.test_plan import BARREN, ESCAPE, NOTHING, TO_CLAIMING, Node, member
 
 IN_PIECES = {"in_pieces": True}
 
@@ -96,3 +96,21 @@ def test_a_dead_follower_is_reported_and_is_no_reason_to_ask_the_registry() -> N
     assert node.plan.state is State.FOLLOWING
     (ask,) = node.after(NOTHING, Tick(), NOTHING)
     assert (ask.claim.lost, ask.claim.crowd) == (("a-ann",), True)
+
+
+@pytest.mark.parametrize("event", [TimedOut(), Lead(escape=True)])
+def test_a_node_that_gets_pieces_does_not_go_to_the_registry(event) -> None:
+    node = Node(wanted=IN_PIECES)
+    node.after(*TO_CLAIMING, Follow("a-ann"), BARREN, *TO_CLAIMING)
+    node.gets_pieces = True
+    (ask,) = node.after(TIMING.hold_s, event)
+    assert (node.plan.state, ask.holders) == (State.FOLLOWING, [member("a-ann")])
+    assert ask.timeout_s > 0
+
+
+def test_a_referred_node_asks_its_source_again_before_it_claims_again() -> None:
+    node = Node(wanted=IN_PIECES)
+    node.after(*TO_CLAIMING, Follow("a-ann", referred=True), BARREN, Tick())
+    assert node.plan.state is State.FOLLOWING
+    node.after(TIMING.referred_s_max, BARREN, *TO_CLAIMING)
+    assert node.plan.state is State.CLAIMING

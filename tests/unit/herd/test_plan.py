@@ -86,6 +86,7 @@ class Node:
     dead: set[str] = field(default_factory=set)
     rate_limit_s: float = 0.0
     have: int = 0
+    gets_pieces: bool = False
     wanted: dict = field(default_factory=dict)
     now: float = 0.0
 
@@ -100,6 +101,7 @@ class Node:
             lambda name: name in self.dead,
             lambda: self.rate_limit_s,
             lambda: self.have,
+            lambda: self.gets_pieces,
         )
         self.plan = Plan(Wanted("blob", Digest.of(SMALL.data), **self.wanted), view, 0.0, random.Random(1))
 
@@ -261,6 +263,7 @@ POSSIBLE = {
     State.SEEKING: ([Tick()], FROM_PEERS),
     State.CLAIMING: (TO_CLAIMING, VERDICTS),
     State.FOLLOWING: (TO_FOLLOWING, FROM_PEERS),
+    State.STAYING: ([*TO_CLAIMING, Follow("a-ann", referred=True), BARREN], [Tick()]),
     State.CONFIRMING: (TO_CONFIRMING, VERDICTS),
     State.PROBING: ([*TO_CLAIMING, Probe()], FROM_REGISTRY),
     State.LEADING: (TO_LEADING, FROM_REGISTRY),
