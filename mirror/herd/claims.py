@@ -127,7 +127,7 @@ class Claims:
         queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
         first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
         if patient and left_s > 0 and not self.closed_s(first):
-            with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, ranked):
+            with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, [] if claim.crowd else ranked):
                 return await self._ask_or_report(first, claim, left_s)
         for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
             ranked = self._coordinators(claim)
@@ -235,7 +235,10 @@ class Claims:
             return verdict
 
     def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
-        """If one coordinator's answer is late, probe all of them, so that a pull waits for them only once."""
+        """If one coordinator's answer is late, probe all of them, so that a pull waits for them only once.
+
+        A crowd names no `ranked` ones at first: its questions would double the queue that makes the answer late.
+        """
 
         def probe() -> None:
             others = [name for name in ranked if name != self.roster().me.name]
