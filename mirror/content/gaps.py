@@ -49,6 +49,7 @@ class Gaps:
         self.on_wanted: Callable[[], None] = lambda: None
         self.sources: dict[int, str] = {}
         """The peer that sends each piece that is arriving."""
+        self.last_source = ""
         self.givers: dict[int, Sequence[str]] = {}
         """The origins of each piece, as its sender reports them."""
         self.relays: set[str] = set()

@@ -93,8 +93,8 @@ class Parts:
             if transfer.fetched < transfer.size:
                 part.taking, part.done = True, transfer.fetched
                 part.giver = transfer.content.lineage[0] if transfer.content.lineage else ""
-                if transfer.gaps is not None:
-                    part.in_pieces = tuple(sorted(set(transfer.gaps.sources.values())))
+                if (gaps := transfer.gaps) and gaps.last_source and not gaps.in_order:
+                    part.in_pieces = tuple(sorted({*gaps.sources.values(), gaps.last_source}))
                 return part
         for entry in answers:
             part.size = entry.size or 0

@@ -289,7 +289,7 @@ class PieceDownloader:
         origins = read_names(response.headers.get(GIVERS_HEADER), LINEAGE_MAX) or (name,)
         gather_s = min(max(GATHER_S, (self._pace.seconds(arrival.size) or 0.0) / GATHERS), GATHER_S_MAX)
         gaps.pieces.begin(piece, arrival)
-        gaps.sources[piece] = name
+        gaps.sources[piece] = gaps.last_source = name
         gaps.givers[piece] = tuple(dict.fromkeys((*gaps.givers.get(piece, ()), *origins)))
         gaps.relays |= {name}.difference(origins)
         gaps.tasks.add(task)

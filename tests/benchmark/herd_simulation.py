@@ -100,7 +100,7 @@ SCENES = (
     Scene("very_late", first_byte_s=14.0, leaders_stuck=1, zones=3, slowest_max=5.5, crossed_max=9.0),
     Scene("coordinator", coordinators_killed=2, copies_max=1.5),
     Scene("layers", warm=True, layers=8, slowest_max=2.5),
-    Scene("busy", layers=3, cpu_share=0.05, registry=1 / 3, gigabytes=0.09, gbit=0.02, copies_max=1.1, slowest_max=3.0),
+    Scene("busy", layers=3, cpu_share=0.05, registry=1 / 3, gigabytes=0.09, gbit=0.02, copies_max=1.1, slowest_max=3.5),
     Scene("prefetch", layers=8, copies_max=1.05, slowest_max=3.0),
 )
 

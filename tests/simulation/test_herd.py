@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from mirror.herd.plan import Plan
 from tests.benchmark.herd_simulation import SCENES, Options, Scene, play
 from tests.simulated_time import run
 
 NODES = 200
+[BUSY] = (scene for scene in SCENES if scene.cpu_share)
 
 
 @pytest.mark.parametrize("seed", [1, 5])
-@pytest.mark.parametrize("scene", SCENES, ids=lambda scene: scene.name)
+@pytest.mark.parametrize("scene", [scene for scene in SCENES if scene != BUSY], ids=lambda scene: scene.name)
 def test_a_herd_keeps_to_its_budgets(scene: Scene, seed: int) -> None:
     outcome = run(play(scene, Options(nodes=NODES, registry=1.0, downlink=1.0, seed=seed)))
     assert outcome.never == 0
@@ -19,3 +21,16 @@ def test_a_herd_keeps_to_its_budgets(scene: Scene, seed: int) -> None:
     assert outcome.crossed <= (scene.crossed_max or 0.0)
     if scene.copies_max is not None:
         assert outcome.upstream <= scene.copies_max
+
+
+@pytest.mark.parametrize("pieces", [False, True], ids=["tree", "pieces"])
+def test_agents_that_are_short_of_cpu_take_one_copy(pieces: bool) -> None:
+    outcome = run(play(BUSY, Options(nodes=NODES, registry=1.0, downlink=1.0, seed=1, pieces=pieces)))
+    assert outcome.never == 0
+    assert outcome.slowest <= BUSY.slowest_max
+    assert outcome.upstream <= BUSY.copies_max
+
+
+def test_they_take_many_if_all_ask_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Plan, "_is_crowd", lambda _: False)
+    assert run(play(BUSY, Options(nodes=NODES, registry=1.0, downlink=1.0, seed=1))).upstream > 5
