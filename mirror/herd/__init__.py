@@ -16,19 +16,24 @@ instead (`mirror.peers.upload_slots`). So the nodes form a chain for each blob, 
 lists the nodes that its bytes pass through (its *lineage*), so no node follows itself. A node that alone cannot reach
 the leader is sent to another follower. A follower leaves a peer that holds bytes back while others serve much faster.
 
+**Crowds.** In a zone that is too large for a chain, the coordinator refers most followers to earlier ones, and reports
+whether the leader makes progress. While it does, no follower escapes. A blob in pieces then counts as queued, and its
+response starts without it. A stream has to start within `plan.Timing.progress_hold_s`, before its runtime gives up.
+
 **Failover.** When a leader is lost, refused by the registry or stuck, the node that has most bytes leads, from its own
 offset. Credentials never go to another node: a new leader that needs some ends its response, and its runtime comes back
 with its own. If two nodes lead at once, one switches to the other.
 
-**Bounds.** No request waits longer than `plan.Timing.hold_s` for a source. Then it goes to the registry without a lease
-(an *escape*). The coordinator lets a growing number do so some seconds earlier. After a 429, or a 5xx with Retry-After,
-the whole cluster leaves the registry alone for that time, two minutes at most. A runtime that cannot wait so long is
-sent to the registry itself.
+**Bounds.** Otherwise no request waits longer than `plan.Timing.hold_s` for a source. Then it goes to the registry
+without a lease (an *escape*). The coordinator lets a growing number do so some seconds earlier. After a 429, or a 5xx
+with Retry-After, the whole cluster leaves the registry alone for that time, two minutes at most. A runtime that cannot
+wait so long is sent to the registry itself.
 
 | module | job |
 |---|---|
 | `plan` (pure) | what this node does next: the state table |
 | `leases` (pure) | what a coordinator decides |
+| `referrals` (pure) | which node a follower asks first in a large zone |
 | `messages` (pure) | what nodes and coordinators say |
 | `source` | carries out a plan |
 | `claims`, `batches` | ask the coordinators, several questions at a time |
