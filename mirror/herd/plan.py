@@ -484,8 +484,11 @@ class Plan:
     def _ask_peers(self, state: State, holders: Iterable[Holder], *, referred: bool = False) -> list[Action]:
         self._asked_s = self._waited_s
         usable = [holder for holder in holders if holder.target.name not in self._peers.lost]
-        progress = state is State.FOLLOWING and self._verdict.progress
-        ask = AskPeers(usable, self._left_s(), self._zone(), self._waited_s - self._idle_s, progress, referred)
+        progress, timeout_s = state is State.FOLLOWING and self._verdict.progress, self._left_s()
+        if state is State.FOLLOWING and self._wanted.in_pieces and not self._wanted.starved:
+            # The last request may finish: on a busy node it takes seconds to learn that the blob is only queued.
+            timeout_s = max(timeout_s, self._timing.progress_hold_s - self._waited_s)
+        ask = AskPeers(usable, timeout_s, self._zone(), self._waited_s - self._idle_s, progress, referred)
         return self._enter(state, ask)
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:

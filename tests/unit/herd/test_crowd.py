@@ -90,6 +90,14 @@ def test_a_plan_waits_longer_only_for_a_zone_that_makes_progress(progress: bool,
     assert (node.after(BARREN, TIMING.hold_s, Tick()) != ESCAPE) == ask.progress
 
 
+@pytest.mark.parametrize("starved", [False, True])
+def test_the_last_request_for_pieces_is_not_cut_short(starved: bool) -> None:
+    node = Node(wanted={**IN_PIECES, "starved": starved})
+    (ask,) = node.after(*TO_CLAIMING, TIMING.hold_s - 1, Follow("a-ann"))
+    assert ask.timeout_s == pytest.approx(1 if starved else TIMING.progress_hold_s - TIMING.hold_s + 1)
+    assert node.after(ask.timeout_s, BARREN, Tick()) == ESCAPE
+
+
 def test_a_dead_follower_is_reported_and_is_no_reason_to_ask_the_registry() -> None:
     node = Node(wanted=IN_PIECES, dead={"a-ann"}, unreachable={"a-ann"})
     node.after(*TO_CLAIMING, Follow("a-ann", referred=True))
