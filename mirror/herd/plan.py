@@ -441,7 +441,7 @@ class Plan:
                 if error is not None:  # a plain error, so that the client is not told to come back in a moment
                     self._failure = UnavailableError(str(error))
                 has_bytes = self._verdict.progress if self.state is State.FOLLOWING else isinstance(error, FullError)
-                if has_bytes and peers.soon and self._is_crowd():
+                if (has_bytes or search.in_pieces) and peers.soon and self._is_crowd():
                     self._hold_s = self._timing.progress_hold_s
                 if search.barren:
                     self._idle_s += self._waited_s - self._asked_s

@@ -6,10 +6,12 @@ from collections import Counter
 
 import pytest
 
+from mirror.errors import NotYetError
 from mirror.herd.leases import DOUBTED_S, PATIENCE_S, RENEW_S, SEVERAL, Leases
 from mirror.herd.messages import Follow, Lead
-from mirror.herd.plan import TIMING, State, Tick, TimedOut
+from mirror.herd.plan import TIMING, PeersAnswered, State, Tick, TimedOut
 from mirror.herd.referrals import FAN_OUT, REMEMBERED_MAX, Referrals
+from mirror.peers.ranking import Search
 from tests.unit.herd.test_leases import Desk
 from tests.unit.herd.test_plan import BARREN, ESCAPE, NOTHING, TO_CLAIMING, Node, member
 
@@ -96,6 +98,12 @@ def test_the_last_request_for_pieces_is_not_cut_short(starved: bool) -> None:
     (ask,) = node.after(*TO_CLAIMING, TIMING.hold_s - 1, Follow("a-ann"))
     assert ask.timeout_s == pytest.approx(1 if starved else TIMING.progress_hold_s - TIMING.hold_s + 1)
     assert node.after(ask.timeout_s, BARREN, Tick()) == ESCAPE
+
+
+def test_a_full_leader_is_waited_for_although_the_coordinator_knows_of_no_progress() -> None:
+    node = Node(wanted=IN_PIECES)
+    full = PeersAnswered(Search(barren={"a-ann"}, in_pieces=member("a-ann")), error=NotYetError("no piece yet"))
+    assert node.after(*TO_CLAIMING, Follow("a-ann"), full, TIMING.hold_s, Tick()) != ESCAPE
 
 
 def test_a_dead_follower_is_reported_and_is_no_reason_to_ask_the_registry() -> None:
