@@ -176,8 +176,10 @@ class _Writer:
         if not size or digest.algorithm != HASH:
             raise ValueError(f"only containerd's own pull can fetch {digest}")
         await self.put(role, digest, size, read)
+        pause_s = WRITER_LOOK_S / 16  # the job's own lock on the configuration takes a moment to go, while a pod waits
         while not await self._containerd.content_info(self._namespace, digest):
-            await asyncio.sleep(WRITER_LOOK_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, WRITER_LOOK_S)
             await self.put(role, digest, size, read)
 
 
