@@ -1,20 +1,20 @@
-"""What this node holds is given only in the names under which it is known: content by its digest alone has no owner.
+"""Serves a stored object only under the names that it came from, once any registry is protected.
 
-Whoever asks chooses the name of the registry, and could choose one that says yes to everything. So as soon as any
-registry is protected (`mirror.access.policy`), it matters whose an object is, and the store is asked (`Store.origins`):
+A client chooses the registry in its request, and could name one that authorizes everything. So the agent compares the
+request with the object's origins (`Store.origins`):
 
-- in the name of a protected registry an object is given if it is known to belong to that very repository;
-- in the name of another one, if it is known to belong to any registry that is not protected.
+- Under a protected registry's name, the object must have come from that same repository.
+- Under any other name, it must have come from some open registry.
 
-What is protected is what this node's policy says, and for a member that asks also what that one keeps to.
+A registry is protected if this node's policy says so (`mirror.access.policy`), or that of the member that asks.
 
-A store that keeps what passes through had the bytes from each name that it notes. containerd notes a registry for all
-that an image of it lists, also where it had the bytes from elsewhere, so whoever lists a private digest makes a name
-for it. What a containerd notes to be of a protected registry too is therefore given in no other registry's name. It
-leaves ports out, so what it notes of a host is that of the port that a rule names (`Protection.registry_at`).
+A layout store records only the names that it got the bytes from. containerd records a registry for every object that a
+pulled image lists, even if it already had the bytes, so an attacker's image can add an origin to a private layer. An
+object that containerd has from a protected registry is therefore served under no other registry's name. containerd also
+omits ports, so a recorded host means the port that a rule names (`Protection.registry_at`).
 
-Everything else is not found here, and comes from another node or the registry itself. This stands before the store on
-both faces. It costs one question to the runtime for each object, the first time.
+A refused object counts as not stored, and comes from another node or the registry. The check applies to the client and
+the peer listener, and costs one call to the runtime for each object.
 
 An object in flight is shared within one registry, and only with clients that the registry authorized for that object
 (`mirror.access.authorization`).
