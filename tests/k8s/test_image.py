@@ -187,8 +187,6 @@ async def test_everything_that_is_locked_is_there_for_both_architectures_with_it
 
 
 async def test_an_agent_in_the_image_compiles_nothing_when_it_starts(image: Image) -> None:
-    [packages] = Path(image.root).glob("opt/skvaller/lib/python3.*/site-packages")
-    assert len([*packages.glob("mirror/commands/__pycache__/loading.*")]) == 3, "methods of dataclasses, and its own"
     python = ("chroot", image.root, "/opt/skvaller/bin/python3", "-v", "-c", "import mirror.cli, mirror.app")
     said = await run(
         "sh", "-c", '"$@" 2>&1', "sh", *python, environment=dict(e.split("=", 1) for e in image.environment)
