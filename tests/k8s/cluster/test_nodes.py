@@ -506,7 +506,9 @@ async def test_the_later_nodes_of_a_daemon_sets_rollout_have_the_image_unpacked_
 
     async def available(image: str) -> bool:
         status = (await plane.get("daemonset", "tests", "default")).get("status", {})
-        return status.get("numberAvailable") == 3 and len(await nodes_with(image)) == 3
+        # The status lags behind the pods: it can still count the last old pod as available when its successor exists.
+        is_done = status.get("numberAvailable") == status.get("updatedNumberScheduled") == 3
+        return is_done and len(await nodes_with(image)) == 3
 
     async def nodes_with(image: str) -> set[str]:
         pods = [each["spec"] for each in (await plane.get("pods", namespace="default"))["items"]]
