@@ -108,6 +108,6 @@ def _unpacked_wheel(work: Path) -> Path:
 def protocol(packages: Path) -> int:
     """The version of the protocol that agents with these packages speak. Raises `FetchError`."""
     # The path of the first release, which every later one knows too.
-    command = "from gossip.state.membership import PROTOCOL; print(PROTOCOL)"
+    command = "from gossip.membership import PROTOCOL; print(PROTOCOL)"
     environment = {"PYTHONPATH": str(packages), "PYTHONSAFEPATH": "1"}
     return int(run(sys.executable, "-c", command, environment=environment))
