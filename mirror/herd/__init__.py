@@ -24,7 +24,8 @@ response starts without it. A stream has to start within `plan.Timing.progress_h
 offset. Credentials never go to another node: a new leader that needs some ends its response, and its runtime comes back
 with its own. If two nodes lead at once, one switches to the other.
 
-**Bounds.** Otherwise no request waits longer than `plan.Timing.hold_s` for a source. Then it goes to the registry
+**Bounds.** Otherwise no search for a source begins after `plan.Timing.hold_s`, or after `progress_hold_s` if the leader
+is full. Only a request for pieces may finish later, by `progress_hold_s`. Then the node goes to the registry
 without a lease (an *escape*). The coordinator lets a growing number do so some seconds earlier. After a 429, or a 5xx
 with Retry-After, the whole cluster leaves the registry alone for that time, two minutes at most. A runtime that cannot
 wait so long is sent to the registry itself.

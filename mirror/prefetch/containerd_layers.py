@@ -44,8 +44,10 @@ WHOLE: Final = frozenset(
 )
 """Snapshotters that unpack whole layers. Others (stargz, nydus, SOCI) fetch little of a layer before it is read."""
 
+WRITER_LOOK_S_MIN: Final = 0.0125
 WRITER_LOOK_S: Final = 0.2
-"""How often a job checks whether a pull that writes one of its layers has finished."""
+"""How often a job checks whether another writer of an object has finished. The pause doubles from the first to the
+second: that writer is often the job's own lock on the configuration, which goes in a moment while a pod waits."""
 
 _LAYER_TYPES: Final = (
     "application/vnd.oci.image.layer.",
@@ -176,7 +178,7 @@ class _Writer:
         if not size or digest.algorithm != HASH:
             raise ValueError(f"only containerd's own pull can fetch {digest}")
         await self.put(role, digest, size, read)
-        pause_s = WRITER_LOOK_S / 16  # the job's own lock on the configuration takes a moment to go, while a pod waits
+        pause_s = WRITER_LOOK_S_MIN
         while not await self._containerd.content_info(self._namespace, digest):
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, WRITER_LOOK_S)
