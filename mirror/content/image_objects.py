@@ -1,10 +1,10 @@
-"""The walk from an index to the manifest for this machine's platform, and on to its configuration and layers."""
+"""The walks from an index to its images and their layers: for this machine's platform, or for all platforms."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from mirror.content.manifest import Described, descriptors
 from mirror.content.platforms import best_first
@@ -13,7 +13,7 @@ from mirror.errors import SourceError
 from mirror.oci import MANIFEST_BYTES_MAX, Digest, Kind, Repository
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
     from mirror.content.source import Source
 
@@ -35,6 +35,34 @@ class Step(NamedTuple):
     def children(self) -> list[Described]:
         """The manifests that it lists. Only an index has any."""
         return [each for each in self.objects if each.kind is Kind.MANIFEST]
+
+
+class _Parsed(Protocol):
+    @property
+    def children(self) -> list[Described]: ...
+
+
+_Manifest = TypeVar("_Manifest", bound=_Parsed)
+
+
+def walk_all_images(
+    read: Callable[[Digest], _Manifest | None], root: Digest
+) -> Iterator[tuple[Described, _Manifest | None]]:
+    """Each entry of an index with its manifest, and nested indexes replaced by their entries.
+
+    `read` is called once for each manifest or index, and returns None if it is missing. A `root` that lists no
+    manifests is the only entry itself, with an empty descriptor.
+    """
+    entries, indexes = [Described("manifest", root, None, {})], set()
+    manifests: dict[Digest, _Manifest | None] = {}
+    for entry in entries:
+        if entry.digest not in manifests:
+            manifests[entry.digest] = manifest = read(entry.digest)
+            if manifest is not None and (children := manifest.children):
+                entries += children
+                indexes.add(entry.digest)
+        if entry.digest not in indexes:
+            yield entry, manifests[entry.digest]
 
 
 async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest) -> list[Step]:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import orjson
 
+from mirror.content.manifest import Described
 from mirror.oci import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
@@ -76,6 +77,14 @@ class Manifest:
         except (ValueError, RecursionError, orjson.JSONEncodeError) as error:
             raise InvalidManifestError(f"the manifest is invalid: {error}") from error
         return manifest
+
+    @property
+    def children(self) -> list[Described]:
+        """The manifests that it lists. Only an index has any."""
+        entries = zip(self.parts, self.document.get("manifests") or (), strict=False)
+        return [
+            Described("manifest", part.digest, part.size, each) for part, each in entries if part.kind is Kind.MANIFEST
+        ]
 
     def as_referrer(self, digest: Digest, size: int) -> dict[str, Any]:
         """Its entry in the list of a subject's referrers (distribution-spec 1.1, "Listing Referrers")."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from typing import TYPE_CHECKING, Any
 
-from mirror.content.manifest import descriptors
+from mirror.content.image_objects import walk_all_images
 from mirror.content.platforms import best_first, platform_of
 from mirror.oci import Digest, Kind, Tag, parse_image_name
 from mirror.push.manifests import Manifest
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mirror.push.archives import ArchiveWriter
     from mirror.push.catalog import Name
     from mirror.push.client import RegistryClient
+    from mirror.push.manifests import Part
 
 
 def save_image(
@@ -55,36 +56,41 @@ class _Copier:
         self._client = client
         self._repository = repository
         self._archive = archive
-        self._runnable: dict[Digest, Manifest | None] = {}
+        self._manifests: dict[Digest, Manifest] = {}
         self.descriptors: dict[Digest, dict[str, Any]] = {}
         self.missing: list[str] = []
 
-    def copy(self, digest: Digest) -> Manifest | None:
+    def copy(self, root: Digest) -> Manifest | None:
         """Write a manifest and all that it lists. Returns the image manifest for this machine, or else the first."""
-        if digest not in self._runnable:
+        self._write(root)
+        present = []
+        for entry, manifest in walk_all_images(self._write_if_present, root):
+            if manifest is None:
+                self.missing.append(platform_of(entry.descriptor.get("platform")))
+            elif manifest.parts:
+                present.append(entry)
+        return next((self._manifests[each.digest] for each in best_first(present) or present), None)
+
+    def _write_if_present(self, digest: Digest) -> Manifest | None:
+        if digest in self._manifests or self._client.has(self._repository, Kind.MANIFEST, digest):
+            return self._write(digest)
+        return None
+
+    def _write(self, digest: Digest) -> Manifest:
+        """Write a manifest and its blobs."""
+        if digest not in self._manifests:
             data = self._client.read(self._repository, Kind.MANIFEST, digest)
-            manifest = Manifest.parse(data)
+            self._manifests[digest] = manifest = Manifest.parse(data)
             self.descriptors[digest] = {"mediaType": manifest.media_type, "digest": str(digest), "size": len(data)}
             if digest not in self._archive:
                 self._archive.add_blob(digest, len(data), io.BytesIO(data))
-            is_image = any(part.kind is Kind.BLOB for part in manifest.parts)
-            self._runnable[digest] = self._copy_blobs(manifest) if is_image else self._copy_children(data)
-        return self._runnable[digest]
+            for part in manifest.parts:
+                if part.kind is Kind.BLOB and part.digest not in self._archive:
+                    self._write_blob(part)
+        return self._manifests[digest]
 
-    def _copy_blobs(self, manifest: Manifest) -> Manifest:
-        for part in manifest.parts:
-            place = self._repository, Kind.BLOB, part.digest
-            if part.digest not in self._archive and (not part.foreign or self._client.has(*place)):
-                with self._client.open(*place) as response:
-                    self._archive.add_blob(part.digest, part.size, response)
-        return manifest
-
-    def _copy_children(self, index: bytes) -> Manifest | None:
-        present = []
-        for child in (each for each in descriptors(index) if each.kind is Kind.MANIFEST):
-            if child.digest in self._runnable or self._client.has(self._repository, Kind.MANIFEST, child.digest):
-                self.copy(child.digest)
-                present.append(child)
-            else:
-                self.missing.append(platform_of(child.descriptor.get("platform")))
-        return next((self._runnable[each.digest] for each in best_first(present) or present), None)
+    def _write_blob(self, part: Part) -> None:
+        place = self._repository, Kind.BLOB, part.digest
+        if not part.foreign or self._client.has(*place):
+            with self._client.open(*place) as response:
+                self._archive.add_blob(part.digest, part.size, response)

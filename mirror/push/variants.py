@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.content.image_objects import walk_all_images
 from mirror.content.platforms import platform_of
 from mirror.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, Digest, Kind, check_json_size
 from mirror.push.manifests import Manifest
@@ -45,23 +46,21 @@ def variants(root: Digest, read: Callable[[Kind, Digest], bytes], has: Callable[
     """The manifests of an image, which may be a single one. Raises what `read` raises, and `InvalidManifestError`."""
     data = read(Kind.MANIFEST, root)
     first = Manifest.parse(data)
-    entries: list[dict[str, Any]] = [{"mediaType": first.media_type, "digest": str(root), "size": len(data)}]
+    own = {"mediaType": first.media_type, "digest": str(root), "size": len(data)}
+
+    def parse(digest: Digest) -> Manifest | None:
+        if digest == root:
+            return first
+        return Manifest.parse(read(Kind.MANIFEST, digest)) if has(digest) else None
+
     found: dict[Digest, Variant] = {}
-    seen = set()
-    for entry in entries:
-        digest = Digest.parse(entry["digest"])
-        if digest in seen:
+    for entry, manifest in walk_all_images(parse, root):
+        if entry.digest in found or (manifest and manifest.media_type in _INDEXES):  # such an index lists no image
             continue
-        seen.add(digest)
-        is_present = digest == root or has(digest)
-        if not is_present or (entry.get("platform") and entry.get("mediaType") not in _INDEXES):
-            found[digest] = Variant(entry, is_present)
-            continue
-        manifest = first if digest == root else Manifest.parse(read(Kind.MANIFEST, digest))
-        if manifest.media_type in _INDEXES:
-            entries += manifest.document.get("manifests") or []
-        else:
-            found[digest] = Variant(entry | _platform_field(manifest, read))
+        descriptor = dict(entry.descriptor or own)
+        if manifest and not descriptor.get("platform"):
+            descriptor |= _platform_field(manifest, read)
+        found[entry.digest] = Variant(descriptor, manifest is not None)
     return list(found.values())
 
 

@@ -9,13 +9,15 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
+from mirror.content.image_objects import Step, walk_all_images
 from mirror.content.manifest import Described, descriptors
 from mirror.content.platforms import best_first, platform_of
-from mirror.oci import MANIFEST_BYTES_MAX, Kind, check_json_size
+from mirror.oci import MANIFEST_BYTES_MAX, check_json_size
 from mirror.stores.whole_files import SHORTAGES
 
 if TYPE_CHECKING:
@@ -44,10 +46,13 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     An index is complete if its image for this machine is. Without one, any complete image is enough.
     """
 
-    def listed(manifest: Digest) -> list[Described] | None:
-        with suppress(ValueError):
-            return descriptors(read(manifest))
-        return None
+    steps: dict[Digest, Step] = {}
+
+    def step(digest: Digest) -> Step | None:
+        if len(steps) <= ENTRIES_MAX:
+            with suppress(ValueError):
+                steps[digest] = Step(digest, b"", descriptors(read(digest)))
+        return steps.get(digest)
 
     def read(digest: Digest) -> bytes:
         try:
@@ -61,17 +66,16 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     def has_all(objects: list[Described]) -> bool:
         return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
 
-    objects = listed(root) or []
-    entries = [each for each in objects if each.kind is Kind.MANIFEST][:ENTRIES_MAX]
-    if not entries:
-        platform = ""
+    entries = [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)]
+    if not entries or entries[0].digest == root:
+        objects, platform = steps[root].objects if steps else [], ""
         with suppress(ValueError):
             if objects and objects[0].role == "config":
                 platform = platform_of(orjson.loads(check_json_size(read(objects[0].digest))))
         return Inventory(_names([platform]), has_all(objects), frozenset(each.digest for each in objects))
 
     entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
-    images = {each.digest: found for each in entries if (found := listed(each.digest)) is not None}
+    images = {each.digest: steps[each.digest].objects for each in entries if each.digest in steps}
     present = [each for each in entries if each.digest in images]
     complete = [each for each in present if has_all(images[each.digest])]
     return Inventory(

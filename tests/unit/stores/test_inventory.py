@@ -72,3 +72,10 @@ def test_a_configuration_with_too_many_values_is_not_parsed(blobs: Blobs) -> Non
 def test_an_index_may_list_an_image_twice_with_deeply_nested_values(blobs: Blobs) -> None:
     entry = {"other": "DEEP"} | blobs.image(OWN)
     assert blobs.inventory(blobs.add({"manifests": [entry | {"platform": FOREIGN}, entry]}))[1]
+
+
+def test_a_nested_index_counts_as_the_images_in_it(blobs: Blobs) -> None:
+    inner = blobs.add({"manifests": [blobs.image(OWN, layer=False), blobs.image(FOREIGN)]})
+    assert blobs.inventory(blobs.add({"manifests": [inner]})) == (("linux/mips",), False)
+    inner = blobs.add({"manifests": [blobs.image(OWN), blobs.image({"architecture": "s390x"}, present=False)]})
+    assert blobs.inventory(blobs.add({"manifests": [inner]})) == ((HERE,), True)
