@@ -206,8 +206,8 @@ push:
   bytesMax: 10G
   # Remove an image this many days after its push. 0 keeps it.
   expiryDays: 0
-  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"]. While an
-  # agent is down, its node still contacts a registry that only a pattern lists.
+  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"]. A pattern
+  # applies to a registry from the first push to it.
   registries: []
   # On OpenShift, create the mirror sets that send CRI-O to the agent for these names, without a fallback.
   mirrorSets: false

@@ -8,13 +8,19 @@
 # "*" does not cover a registry that has an entry in settings.container-registry.credentials (except docker.io). Add a
 # mirror entry with the name of each such registry.
 #
-# This setting cannot turn off the fallback for pushed names; the chart warns of that.
+# Such an entry always falls back, which pushed names must not. So with push.enabled, also send skvaller.internal and the
+# names in push.registries to loopback, where the fallback is refused. For docker.io, list registry-1.docker.io. Behind a
+# proxy, add the same names to settings.network.no-proxy.
+#
+#     [settings.network]
+#     hosts = [["127.0.0.1", ["skvaller.internal"]]]
 #
 # containerd keeps its layers here, so nothing has to be pinned. SELinux is enforced: if it denies the agent
 # containerd's socket, add seLinuxOptions: {type: super_t}.
 #
 # These values come from Bottlerocket's sources and have not been run there.
 # https://bottlerocket.dev/en/os/latest/api/settings/container-registry/
+# https://bottlerocket.dev/en/os/latest/api/settings/network/
 # https://github.com/bottlerocket-os/bottlerocket/blob/develop/SECURITY_GUIDANCE.md
 hosts:
   enabled: false

@@ -66,6 +66,13 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         "repeated",
     )
     configure.add_argument(
+        "--pushed-registries",
+        type=Path,
+        metavar="FILE",
+        help="containerd, Docker: never fall back for the registries that the agent lists in this file, which is its "
+        "epoch_file with .registries appended. Patterns in push_registries need this",
+    )
+    configure.add_argument(
         "--registry-ports",
         default="",
         metavar="NAME=PORT,...",
@@ -114,6 +121,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _configure(options: argparse.Namespace) -> int:
+    from mirror.push.registries_file import read_registries
     from mirror.runtimes import podman
     from mirror.runtimes.containerd import Mode
 
@@ -123,6 +131,8 @@ def _configure(options: argparse.Namespace) -> int:
         with suppress(InvalidReferenceError):  # those who use it say what is allowed
             name = parse_registry(name)
         registries[name] = url or None
+    if options.pushed_registries:
+        registries |= dict.fromkeys(read_registries(options.pushed_registries), options.mirror)
     runtimes = options.runtime or ["containerd"]
     mode = Mode(options.mode)
     try:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mirror.runtimes.atomic_files import Change
 
 RECORD: Final = STATE_DIRECTORY / "installed.json"
-AGENTS_OWN: Final = tuple(STATE_DIRECTORY / f"epoch{end}" for end in ("", ".keys", ".met"))
+AGENTS_OWN: Final = tuple(STATE_DIRECTORY / f"epoch{end}" for end in ("", ".keys", ".met", ".registries"))
 UNITS: Final = Path("/etc/systemd/system")
 LINK: Final = Path("/usr/local/bin/skvaller")
 """So that the other commands are found by their name."""
@@ -155,7 +155,8 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
     settings = asyncio.run(with_own_address(_read_settings(text)))
     if not is_assigned(settings.address):
         raise InstallError(f"this machine does not have the address {settings.address}: use --address {AUTO}")
-    units = unit_texts(program, SETTINGS_FILE, _other_places(settings), _configure_flags(machine, settings))
+    flags = _configure_flags(machine, settings)
+    units = unit_texts(program, SETTINGS_FILE, _other_places(settings), flags, _registries_file(settings))
     if systemd:
         _check_service(program, settings, units)
     if steps.dry_run:
@@ -209,23 +210,36 @@ def _plan(settings: Settings) -> str:
 
 def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
     """The flags with which `skvaller configure` runs at each start of the agent."""
-    flags = [word for name, url in _own_registries(settings).items() for word in ("--registry", f"{name}={url}")]
+    flags = [word for name, url in _named_registries(settings).items() for word in ("--registry", f"{name}={url}")]
     if machine.docker is not None:
         flags += ["--runtime", "docker", *([] if machine.docker_only else ["--runtime", "containerd"])]
         flags += ["--registry-ports", ",".join(map(str, settings.registry_ports))] if settings.registry_ports else []
     return flags
 
 
-def _own_registries(settings: Settings) -> dict[str, str]:
-    """The registry of pushed images is the agent itself: the runtime must not look elsewhere for them.
-
-    A pattern of `push_registries` cannot be a directory of hosts.toml.
-    """
+def _named_registries(settings: Settings) -> dict[str, str]:
+    """The registries of pushed images that the settings name. The agent is their only host."""
     from mirror.push.names import REGISTRY
     from mirror.runtimes.docker import is_registry
 
     names = [REGISTRY, *filter(is_registry, settings.push_registries)] if settings.push else []
     return dict.fromkeys(names, url_of(settings.client_address, settings.client_port))
+
+
+def _registries_file(settings: Settings) -> Path | None:
+    """The file in which the agent lists the other registries of pushed images, if the settings have a pattern."""
+    from mirror.push.registries_file import registries_file
+
+    has_pattern = settings.push and not set(settings.push_registries).issubset(_named_registries(settings))
+    return registries_file(settings.epoch_file) if has_pattern and settings.epoch_file else None
+
+
+def _own_registries(settings: Settings) -> dict[str, str]:
+    """All registries for which the runtime must not fall back, with the agent's URL."""
+    from mirror.push.registries_file import read_registries
+
+    listed = read_registries(file) if (file := _registries_file(settings)) else []
+    return _named_registries(settings) | dict.fromkeys(listed, url_of(settings.client_address, settings.client_port))
 
 
 def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:

@@ -261,11 +261,6 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
     if loaded.platforms and unserved:
         who = "no node can run it" if unserved == nodes else "some nodes cannot run it"
         yield f"warning: {who}: it is for {platforms_text(loaded.platforms)}, not for {platforms_text(unserved)}"
-    if (registry := loaded.name.repository.registry) not in view["registries"]:
-        yield (
-            f"warning: while an agent is down, its node pulls this name from the real {registry}. "
-            f"To prevent that, list {registry} itself in push_registries, beside the pattern"
-        )
 
 
 def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:

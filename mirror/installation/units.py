@@ -3,7 +3,8 @@
 `SERVICE` is the agent; its settings are in a file of their own. `HOSTS` configures the runtimes to use the agent while
 it runs, and undoes that when it stops: another process on its port would be sent the credentials for private images.
 Only the registries of pushed images stay configured, so that their names never lead to the DNS or another registry.
-`DOCKER_DROP_IN` has that configuration renewed whenever Docker reads its own (`mirror.runtimes.docker` says why).
+`PUSHED` has that configuration renewed when the agent lists another such registry (`mirror.push.registries_file`).
+`DOCKER_DROP_IN` has it renewed whenever Docker reads its own (`mirror.runtimes.docker` says why).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "skvaller.service"
 HOSTS: Final = "skvaller-hosts.service"
+PUSHED: Final = "skvaller-pushed"
 DOCKER_DROP_IN: Final = "docker.service.d/skvaller.conf"
 
 _HEAD: Final = """\
@@ -76,7 +78,7 @@ _HOSTS: Final = """\
 Description=Configure the container runtimes to use Skvaller
 BindsTo=skvaller.service
 After=skvaller.service
-
+@wants@
 [Service]
 Type=oneshot
 RemainAfterExit=yes
@@ -92,6 +94,25 @@ PrivateDevices=yes
 [Install]
 WantedBy=skvaller.service
 """
+_PUSHED_PATH: Final = f"""\
+[Unit]
+Description=Watch Skvaller's list of registries with pushed images
+PartOf={HOSTS}
+Before={HOSTS}
+
+[Path]
+PathChanged=@pushed@
+"""
+_PUSHED_SERVICE: Final = f"""\
+[Unit]
+Description=Turn off the fallback for registries with pushed images
+After={HOSTS}
+StartLimitIntervalSec=0
+
+[Service]
+Type=oneshot
+ExecStart=systemctl --no-block try-reload-or-restart {HOSTS}
+"""
 _DOCKER_DROP_IN: Final = f"""\
 [Service]
 ExecStartPost=-systemctl --no-block try-reload-or-restart {HOSTS}
@@ -100,15 +121,24 @@ ExecReload=-systemctl --no-block try-reload-or-restart {HOSTS}
 
 
 def unit_texts(
-    program: Path, settings: Path, writes: Sequence[Path] = (), configure: Sequence[str] = ()
+    program: Path,
+    settings: Path,
+    writes: Sequence[Path] = (),
+    configure: Sequence[str] = (),
+    pushed: Path | None = None,
 ) -> dict[str, str]:
     """The text of each unit by its name. The agent may write to the directories `writes`, which have to be there.
 
-    `configure` has the flags of `skvaller configure`.
+    `configure` has the flags of `skvaller configure`, and `pushed` is the file for its `--pushed-registries`.
     """
     texts = {SERVICE: _SERVICE, HOSTS: _HOSTS} | ({DOCKER_DROP_IN: _DOCKER_DROP_IN} if "docker" in configure else {})
     flags = "".join(f" {word}" for word in configure)
+    if pushed:
+        texts |= {f"{PUSHED}.path": _PUSHED_PATH, f"{PUSHED}.service": _PUSHED_SERVICE}
+        flags += f" --pushed-registries {_word(pushed)}"
     places = {
+        "@wants@": f"Wants={PUSHED}.path\n" if pushed else "",
+        "@pushed@": str(pushed).replace("%", "%%"),
         "@flags@": flags,
         "@stop@": f"configure --only-named{flags}" if "--registry" in configure else "cleanup --only-hosts",
         "@proxy@": str(PROXY_FILE),

@@ -12,6 +12,7 @@ An agent loads this package only with `push = true`.
     expiry        which images are in use, and when the others end
     reports       reads the catalog from gossip, and publishes this node's part
     directory     this node's copies on disk
+    registries_file    tells `skvaller configure` which registries have pushed images
     manifests     what a pushed manifest lists (pure)
     placement     which nodes hold an image, and when a push is confirmed (pure)
     catalog       the records that nodes gossip, and which one wins for a name (pure)

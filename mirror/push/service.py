@@ -16,6 +16,7 @@ from mirror.push.catalog import Name, object_key
 from mirror.push.directory import Directory
 from mirror.push.drain import DrainApi
 from mirror.push.names import REGISTRY, Names
+from mirror.push.registries_file import keep_registries, registries_file
 from mirror.push.replicator import Replicator
 from mirror.push.source import ForClients, ForPeers, PushedImages, PushedOrUpstream, Registries
 from mirror.push.token import PushTokens
@@ -98,6 +99,9 @@ class PushService:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._replicator.run(has_seeds=bool(self._settings.seeds), has_met=has_met))
                 tasks.create_task(self._scrub())
+                if self._settings.push_registries and self._settings.epoch_file:
+                    file = registries_file(self._settings.epoch_file)
+                    tasks.create_task(keep_registries(file, self._replicator.catalog, self.registries))
                 while True:
                     await asyncio.sleep(UPLOADS_CHECK_S)
                     await self.api.end_abandoned(time.monotonic())

@@ -219,7 +219,8 @@ class Settings:
         read_path,
         "A small file that counts the agent's starts. Without it, a restarted agent relies on what its peers "
         "remember. Next to it, FILE.keys holds what the agent last advertised, so that it sends only changes after a "
-        "restart, and FILE.met holds members to contact when the seeds are down.",
+        "restart. FILE.met holds members to contact when the seeds are down, and FILE.registries the push_registries "
+        "in use.",
         default=None,
     )
 

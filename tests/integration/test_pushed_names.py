@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import base64
+import re
+import tomllib
+from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.integration.agents import CLIENT_PORT, ROUTER_PORT, Agent
-from tests.integration.test_install import SKVALLER
+from tests.integration.test_install import SKVALLER, refused, start_containerd, works
 from tests.lab import Lab, Login, PullError
+from tests.lab.booted import ROOT, booted
 from tests.lab.docker import CLASSIC, CONTAINERD_STORE, docker_host, docker_hub
 from tests.lab.front import TokenIssuer
 from tests.lab.pods import SLEEP, publish_pause
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -98,6 +104,62 @@ async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_means_the
         with pytest.raises(PullError, match="refused"):
             await node.pull(theirs.name, via)
     assert not real.exchanges
+
+
+@pytest.mark.timeout(300)
+async def test_a_name_that_only_a_pattern_covers_never_means_the_real_registry(lab: Lab):
+    real = await lab.add_registry("eu.vendor.test")
+    theirs, pushed = await real.publish("app:v1", [1000]), await real.publish("app:build", [1000])
+    never_pushed = await real.publish("other:v1", [1000])
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(booted(node)) for node in await lab.add_machines(2)]
+        install = f"{SKVALLER} install --restart-containerd --push true --push-registries '*.vendor.test'"
+        for machine in (first, second):
+            await start_containerd(machine, real)
+        before = await second.run("cat /etc/containerd/certs.d/*/hosts.toml")
+        await first.run(install)
+        second.path("/tmp/secret").write_bytes(first.path("/etc/skvaller/secret").read_bytes())
+        await second.run(f"{install} --secret-file /tmp/secret --seeds {first.node.address}:{ROUTER_PORT}")
+        await second.run("systemd-analyze verify /etc/systemd/system/skvaller-*")
+        await first.node.pull(pushed.name)
+        load = f"ctr -n k8s.io images export - {pushed.name} | skvaller load --name"
+        for registry in ("us.vendor.test", real.name):  # the first creates the agents' list, and the second changes it
+            await first.run(f"{load} {registry}/app:v1")
+            is_only_host = f"grep '^server.*{LOCAL}' /etc/containerd/certs.d/{registry}/hosts.toml"
+            await until(partial(works, second, is_only_host))
+        await second.run(install)
+        assert await works(second, is_only_host)
+
+        real.forget()
+        await second.node.pull(theirs.name)
+        assert (await second.node.images())[theirs.name] == (await first.node.images())[pushed.name]
+        with pytest.raises(PullError, match="not found"):
+            await second.node.pull(never_pushed.name)
+        await second.run("systemctl kill --signal KILL skvaller; systemctl stop skvaller skvaller-hosts")
+        with pytest.raises(PullError, match="refused"):
+            await second.node.pull(theirs.name)
+        assert not real.exchanges
+
+        await second.run("systemctl start skvaller && systemctl is-active skvaller-pushed.path && skvaller uninstall")
+        assert await second.run("cat /etc/containerd/certs.d/*/hosts.toml") == before
+        assert not await second.run("systemctl list-units --all --no-legend 'skvaller*'")
+        await second.node.pull(never_pushed.name)
+
+
+async def test_with_the_user_data_of_bottlerocket_the_fallback_of_a_pushed_name_ends_on_the_node(lab: Lab):
+    comments = (ROOT / "k8s/values/bottlerocket.yaml").read_text()
+    settings = tomllib.loads("\n".join(re.findall(r"^#     (.*)", comments, re.MULTILINE)))["settings"]
+    [[address, names]], [mirror] = settings["network"]["hosts"], settings["container-registry"]["mirrors"]
+    (node,) = await lab.add_machines(1)
+    async with booted(node) as machine:
+        await machine.run("mkdir -p /etc/containerd/certs.d/_default && systemctl start containerd")
+        machine.path("/etc/containerd/certs.d/_default/hosts.toml").write_text(f'[host."{mirror["endpoint"][0]}"]')
+        pull = f"ctr images pull --hosts-dir /etc/containerd/certs.d {APP}:dev"
+        assert "lookup skvaller.internal" in await refused(machine, pull)
+        await machine.run(f"echo {address} {' '.join(names)} >> /etc/hosts")
+        said = await refused(machine, pull)
+        assert "127.0.0.1:443: connect: connection refused" in said
+        assert "lookup" not in said
 
 
 @pytest.mark.timeout(600)  # the first time, Docker is fetched

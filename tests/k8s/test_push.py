@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
 import shlex
+import sys
 import tomllib
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -13,9 +16,7 @@ from mirror.cli import make_parser
 from mirror.settings.settings import load
 from tests.k8s.test_chart import container, environment, objects
 from tests.k8s.tools import CHART, ROOT, helm
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tests.waiting import until
 
 AGENT = "http://127.0.0.1:29990"
 GKE, OPENSHIFT = (f"--values={ROOT}/k8s/values/{name}.yaml" for name in ("gke", "openshift"))
@@ -28,6 +29,10 @@ def servers_after_the_pod_stopped(certs: Path, values: str, *files: str) -> dict
     for command in (start, stop):
         options = make_parser().parse_args(shlex.split(command))
         assert options.run(options) == 0
+    return servers(certs)
+
+
+def servers(certs: Path) -> dict[str, str]:
     return {file.parent.name: tomllib.loads(file.read_text())["server"] for file in certs.glob("*/hosts.toml")}
 
 
@@ -42,8 +47,26 @@ def test_one_value_turns_push_on_and_keeps_containerd_from_asking_the_dns() -> N
 
 
 def test_between_two_pods_only_the_pushed_names_stay_and_have_no_fallback(tmp_path: Path) -> None:
-    values = "hosts.registries={ghcr.io},push.registries={quay.io,*.example.com}"
+    values = "hosts.registries={ghcr.io},push.registries={quay.io}"
     assert servers_after_the_pod_stopped(tmp_path, values) == {"skvaller.internal": AGENT, "quay.io": AGENT}
+
+
+async def test_the_hosts_container_follows_the_agents_list_except_for_the_registry_of_its_image(tmp_path: Path) -> None:
+    values = "push.enabled=true,push.registries={*.example.com},hosts.registries={eu.example.com}"
+    hosts = container("hosts", f"--set=hosts.certsDir={tmp_path},{values}")
+    assert {"name": "state", "mountPath": "/var/lib/skvaller", "readOnly": True} in hosts["volumeMounts"]
+    script = hosts["args"][0].replace("/var/lib/skvaller", str(tmp_path))
+    environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    process = await asyncio.create_subprocess_exec(*hosts["command"], script, env=environment)
+    try:
+        await until(lambda: "eu.example.com" in servers(tmp_path))
+        (tmp_path / "epoch.registries").write_text("eu.example.com\nregistry.example.com\n")
+        await until(lambda: servers(tmp_path)["eu.example.com"] == AGENT)
+        (tmp_path / "epoch.registries").write_text("eu.example.com\nregistry.example.com\n\0\nus.example.com\n")
+    finally:
+        process.terminate()
+        await process.wait()
+    assert servers(tmp_path) == dict.fromkeys(("skvaller.internal", "eu.example.com", "us.example.com"), AGENT)
 
 
 def test_a_node_can_pull_the_next_agent_from_a_registry_that_also_takes_pushes(tmp_path: Path) -> None:
@@ -82,7 +105,9 @@ def test_on_openshift_mirror_sets_keep_cri_o_from_the_real_registries() -> None:
     ("values", "warnings"),
     [
         ("push.registries={quay.io}", []),
-        ("push.registries={*.corp,registry.example.com}", ["real *.corp", "real registry.example.com"]),
+        ("push.registries={*.corp,registry.example.com}", ["real registry.example.com"]),
+        ("push.registries={*.example.com}", ["real registry.example.com"]),
+        ("push.registries={*.corp},hosts.enabled=false,push.mirrorSets=true", ["real *.corp"]),
         ("push.registries={corp:5000},hosts.enabled=false,push.mirrorSets=true", ["real corp:5000"]),
         ("push.registries={quay.io},hosts.enabled=false", ["DNS for skvaller.internal, quay.io"]),
         ("hosts.cleanupSeconds=0", ["set push.enabled=false"]),

@@ -158,7 +158,13 @@ volumeMounts:
 {{- if and .Values.containerd.enabled (not .Values.hosts.certsDir) }}true{{ end }}
 {{- end }}
 
-{{- define "skvaller.socketMount" -}}
+{{/* What `skvaller configure` reads on the node. */}}
+{{- define "skvaller.configureMounts" -}}
+{{- if include "skvaller.hasPushPattern" . }}
+- name: state
+  mountPath: /var/lib/skvaller
+  readOnly: true
+{{- end }}
 {{- if include "skvaller.asksVersion" . }}
 - name: containerd
   mountPath: /run/skvaller/containerd
@@ -166,15 +172,20 @@ volumeMounts:
 {{- end }}
 {{- end }}
 
-{{/* The registries whose names mean pushed images, as far as the runtime can be told: it takes no patterns, and a mirror
-     set puts the name into a path, which cannot have a port. The registry of the agent's own image is left out, because a
-     node must be able to pull that image while no agent runs. */}}
+{{/* The registries of pushed images that the values name. The runtime takes no patterns, and a mirror set puts the name
+     into a path, which cannot have a port. The registry of the agent's own image is left out, because a node must be able
+     to pull that image while no agent runs. */}}
 {{- define "skvaller.pushedRegistries" -}}
 {{- if .Values.push.enabled }}skvaller.internal
 {{- range .Values.push.registries }}
 {{- if not (or (regexMatch (ternary "[*?:]" "[*?]" $.Values.push.mirrorSets) .) (eq . "skvaller.internal") (eq . (include "skvaller.imageRegistry" $))) }} {{ . }}{{ end }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* Whether the agent has to tell the `hosts` container which registries have pushed images. */}}
+{{- define "skvaller.hasPushPattern" -}}
+{{- if and .Values.push.enabled (regexMatch "[*?]" (join "," .Values.push.registries)) }}true{{ end }}
 {{- end }}
 
 {{- define "skvaller.imageRegistry" -}}
@@ -196,6 +207,10 @@ volumeMounts:
 {{- $pushed = printf "%s --registry %s=%s" $pushed . $agent }}
 {{- end }}
 {{- $cleanup := printf "skvaller cleanup --only-hosts%s" (include "skvaller.certsFlag" .) }}
+{{- if include "skvaller.hasPushPattern" . }}
+{{- $command = printf "pushed | %s --pushed-registries /dev/stdin" $command -}}
+pushed() { grep -asvxF '{{ include "skvaller.imageRegistry" . }}' /var/lib/skvaller/epoch.registries; }
+{{ end }}
 {{- if $pushed -}}
 trap '{{ $command }} --only-named{{ $pushed }}; exit' TERM
 {{- else -}}

@@ -51,7 +51,7 @@ spec:
         # a directory that cannot be written is a mistake in the values.
         - name: hosts-once
           {{- include "skvaller.hostsContainer" . | nindent 10 }}
-            {{- with include "skvaller.socketMount" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- with include "skvaller.configureMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
           args:
             - |
               for directory in {{ include "skvaller.certsMounts" . | replace ":" " " }}; do
@@ -145,13 +145,22 @@ spec:
         # any kind, a drain, an upgrade. While no agent runs, containerd need not ask for it.
         - name: hosts
           {{- include "skvaller.hostsContainer" . | nindent 10 }}
-            {{- with include "skvaller.socketMount" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- with include "skvaller.configureMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
           args:
             - |
               {{- include "skvaller.configure" . | nindent 14 }}
               while :; do
+                {{- if include "skvaller.hasPushPattern" . }}
+                known=$(pushed)
+                configure
+                for _ in $(seq {{ .Values.hosts.intervalSeconds }}); do
+                  [ "$(pushed)" = "$known" ] || break
+                  sleep 1 & wait $!
+                done
+                {{- else }}
                 configure
                 sleep {{ .Values.hosts.intervalSeconds }} & wait $!
+                {{- end }}
               done
         {{- end }}
         {{- if .Values.startupTaint }}

@@ -35,6 +35,7 @@ from tests.k8s.cluster.nodes import (
 )
 from tests.k8s.image import built_image, export_image
 from tests.k8s.tools import CHART, ROOT, helm, helm_program
+from tests.lab import PullError
 from tests.lab.process import CommandError, Process, run
 from tests.waiting import until
 
@@ -601,6 +602,36 @@ async def test_a_deployment_with_always_follows_two_pushes_of_one_tag(
         else:
             await plane.kubectl("--namespace=default", "delete", "pods", "--selector=app=tests", "--wait=false")
         await until(lambda digest=str(image.root.digest): runs(digest), START_S_MAX)
+
+
+async def test_a_name_that_a_pattern_covers_does_not_fall_back_while_the_agents_pod_is_gone(
+    lab: Lab, start_cluster: Start
+) -> None:
+    cluster = await start_cluster(2, as_installed=False)
+    real, other = await lab.add_registry("eu.vendor.test"), cluster.nodes[1]
+    theirs, pushed = await real.publish("app:v1", [1000]), await cluster.registry.publish("lib/patched:1", [1000])
+    before, file = cluster.certs(), other.node.certs_d / real.name / "hosts.toml"
+    values = {"push.enabled": True, "push.registries[0]": "*.vendor.test"}
+    await cluster.install(**{"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"} | values)
+    await cluster.rolled_out()
+    await cluster.load(pushed, theirs.name)
+    await until(lambda: '\nserver = "http://127.0.0.1:29990"' in file.read_text())
+
+    real.forget()
+    await other.node.pull(theirs.name)
+    assert f"{real.name}/app@{pushed.root.digest}" in await other.node.images()
+    nowhere = '{"spec": {"template": {"spec": {"nodeSelector": {"pool": "none"}}}}}'
+    await cluster.plane.kubectl("--namespace=skvaller", "patch", "daemonset", "skvaller", "--patch", nowhere)
+
+    async def gone() -> bool:
+        return not await cluster.agents()
+
+    await until(gone, UNINSTALL_S_MAX)
+    with pytest.raises(PullError, match="refused"):
+        await other.node.pull(theirs.name)
+    assert not real.exchanges
+    await cluster.uninstall()
+    assert cluster.certs() == before
 
 
 async def test_a_push_evicts_no_pod_from_a_node_that_is_nearly_full(cluster: Cluster, tmp_path: Path) -> None:

@@ -235,14 +235,6 @@ async def test_simultaneous_loads_for_two_platforms_are_merged(tmp_path, monkeyp
         assert await listed(agent, "v1") == digests(*images.values())
 
 
-async def test_load_warns_of_the_fallback_for_a_registry_that_only_a_pattern_lists(tmp_path, load):
-    vendor = Vendor()
-    image = vendor.image(BASE)
-    async with agents(tmp_path, push_registries="*.vendor.test,eu.vendor.test") as (agent,):
-        assert "warning" not in await load(agent, vendor.archive(("eu.vendor.test/app:v1", image)))
-        assert "list us.vendor.test itself" in await load(agent, vendor.archive(("us.vendor.test/app:v1", image)))
-
-
 async def test_an_index_that_the_cluster_refuses_is_trimmed_and_still_merged(tmp_path, load, monkeypatch):
     push = RegistryClient.push_manifest  # an agent of 0.2.0 ignores ?partial
     monkeypatch.setattr(RegistryClient, "push_manifest", lambda self, name, data, **_: push(self, name, data))
