@@ -431,6 +431,8 @@ class Plan:
         match self.state, event:
             case State.WAITING, Tick():
                 peers.refresh(self._view.closed_s, self._waited_s, self._timing.lost_s)
+                # A connection that a firewall has cut looks slow at first.
+                peers.slow = {name for name in peers.slow if not self._view.is_dead(name)}
             case State.CLAIMING, _:
                 peers.absent.clear()
                 self._verdict_s = self._waited_s

@@ -134,6 +134,10 @@ ROWS = {
     "a slow holder is preferred to the registry": (
         {"holders": ["a-ann"], "wanted": {"lost": {"a-ann"}, "slow": {"a-ann"}}}, TO_CLAIMING, State.WAITING, [Sleep],
     ),
+    "unless it turns out to be unreachable": (
+        {"holders": ["a-ann"], "dead": {"a-ann"}, "wanted": {"lost": {"a-ann"}, "slow": {"a-ann"}}},
+        TO_CLAIMING, State.CLAIMING, [AskCoordinator],
+    ),
     "a known rate limit is waited out without a claim": (
         {"rate_limit_s": 2.0}, TO_CLAIMING, State.WAITING, [RateLimited(2.0), Sleep(2.0)],
     ),
