@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 from mirror.oci import Digest, Repository, Tag
 from mirror.push.catalog import Catalog, Name, Record
-from mirror.push.registries_file import keep_registries, read_registries, registries_file
+from mirror.push.registries_file import _write, keep_registries, read_registries, registries_file
 from tests.unit.push.agents import agents
 from tests.waiting import until
 
@@ -23,14 +24,16 @@ async def test_a_registry_is_listed_from_its_first_push_until_the_setting_no_lon
         await until(lambda: file.read_text() == "old.two.test\nus.two.test\n")
 
 
-async def test_a_full_disk_is_logged_once_and_the_list_follows_when_there_is_free_space(tmp_path, caplog):
+async def test_a_full_disk_is_logged_once_and_the_list_follows_when_there_is_free_space(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("mirror.push.registries_file._write", write := Mock(wraps=_write))
     file, catalog = tmp_path / "registries", Catalog()
     file.write_text("old.test\n")
     (full := tmp_path / "registries.new").symlink_to("/dev/full")
     catalog.remember(Record(Name(Repository("new.test", "app"), Tag("v1")), Digest.of(b"")))
     task = asyncio.create_task(keep_registries(file, catalog, {"old.test", "new.test"}))
     try:
-        await until(lambda: "No space left on device; the runtime may fall back for new.test" in caplog.text)
+        await until(lambda: write.call_count >= 3)  # two attempts have failed
+        assert "No space left on device; the runtime may fall back for new.test" in caplog.text
         assert read_registries(file) == ["old.test"]
         full.unlink()
         await until(lambda: read_registries(file) == ["new.test", "old.test"])
