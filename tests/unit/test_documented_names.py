@@ -90,7 +90,9 @@ def test_every_setting_variable_metric_and_port_exists(page: Path) -> None:
     assert set(re.findall(r"\b299\d\d\b", text)) <= PORTS | EXAMPLES
 
 
-@pytest.mark.parametrize("name", ["configuration", "operations", "registries", "runtimes", "models", "security"])
+@pytest.mark.parametrize(
+    "name", ["configuration", "doctor", "operations", "registries", "runtimes", "models", "security"]
+)
 def test_every_key_that_the_pages_for_operators_name_exists(name: str) -> None:
     page = ROOT / "docs" / f"{name}.md"
     named = {word for line in code(page) for word in re.findall(r"^([a-z]+(?:_[a-z]+)+)(?: = .*)?$", line)}
@@ -142,7 +144,7 @@ def test_the_reader_of_commands_finds_what_is_there() -> None:
 
 def test_every_finding_of_the_doctor_is_explained() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "mirror" / "doctor").glob("*.py"))
-    section = (ROOT / "docs" / "runtimes.md").read_text().partition("## Is it used really?")[2]
+    section = (ROOT / "docs" / "doctor.md").read_text().partition("## Findings")[2]
     listed = [
         name for row in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)
     ]
