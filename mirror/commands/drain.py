@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
 from mirror.commands.push_agent import add_token_option, declare, push_token, pushed_view
-from mirror.commands.tables import printable
+from mirror.commands.tables import count_text, printable
 from mirror.local_api.client import AgentError, add_agent_option
 
 if TYPE_CHECKING:
@@ -55,11 +55,13 @@ def _drain(options: argparse.Namespace) -> int:
                 reasons = "".join(f"; {node}: {reason}" for node, reason in list(each["declined"].items())[:3])
                 copies = f"{each['copies']} of {each['copies_wanted']} copies on other nodes"
                 print(printable(f"{each['name']}: {copies}{reasons}"), file=sys.stderr)
-            complain(f"do not delete this node yet: {len(waiting)} names depend on it; add a node or free some space")
+            names = count_text(len(waiting), "name")
+            complain(f"do not delete this node yet: it is needed for {names}; add a node or free some space")
             print("The node stays drained. To keep it, run `skvaller drain --undo`.", file=sys.stderr)
             return 1
         if len(waiting) not in {0, shown}:
-            print(f"waiting for other nodes to copy {(shown := len(waiting))} names", file=sys.stderr)
+            shown = len(waiting)
+            print(f"waiting for other nodes to copy {count_text(shown, 'name')}", file=sys.stderr)
         time.sleep(POLL_S)
     print("Other nodes hold all pushed images of this node. It is safe to delete it.")
     return 0

@@ -68,9 +68,7 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
         yield "  ".join(fact for fact in facts if fact)
         if part["error"]:
             yield f"    {part['error']}"
-        giver = f" {part['candidates'][0]['name']}" if part["source"] == "peer" else ""
-        source = "would not come from here" if part["source"] == "aside" else f"would come from {part['source']}{giver}"
-        yield f"    {source}: {part['why']}"
+        yield f"    {_next_source(part, pushed=answer.get('pushed', False))}"
         if part["holders"]:
             yield f"    held by {_holders(part)}"
         if part["last"]:
@@ -80,6 +78,18 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
         yield "These are not all objects: the image has too many, or a source took too long to answer."
     yield ""
     yield from _verdict(answer)
+
+
+def _next_source(part: dict[str, Any], *, pushed: bool) -> str:
+    """Where the next request for an object would be served from, and why."""
+    source, why = part["source"], part["why"]
+    if source == "aside":
+        return f"would not come from here: {why}"
+    if source == "peer":
+        return f"would come from peer {part['candidates'][0]['name']}: {why}"
+    if source == "upstream" and pushed:
+        return str(why)
+    return f"would come from {source}: {why}"
 
 
 def _verdict(answer: dict[str, Any]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from mirror.commands import Commands
 from mirror.commands.asking import add_asking
 from mirror.commands.image_names import meant_text
-from mirror.commands.tables import printable, table_lines
+from mirror.commands.tables import count_text, printable, table_lines
 
 if TYPE_CHECKING:
     import argparse
@@ -40,7 +40,7 @@ def find_lines(found: dict[str, Any]) -> Iterator[str]:
         yield f"no node is known to have {printable(found['what'])}{meant_text(found.get('meant', ()))}"
     if found["holders"]:
         yield ""
-        yield f"{found['digest']} is on {len(found['holders'])} nodes"
+        yield f"{found['digest']} is on {count_text(len(found['holders']), 'node')}"
         rows = [
             [printable(each["name"]), printable(each["zone"]) or "-", "suspect" if each["suspect"] else "alive"]
             for each in found["holders"]

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from mirror.commands import Commands, complain
 from mirror.commands.push_agent import add_token_option, cluster_name, declare, platforms_text, push_client, pushed_view
-from mirror.commands.tables import duration_text, printable, size_text
+from mirror.commands.tables import count_text, duration_text, printable, size_text
 from mirror.disk import DiskGuard
 from mirror.local_api.client import AgentError, add_agent_option, ask_agent
 from mirror.oci import Digest, InvalidReferenceError, Kind, Tag, image_name, parse_image_name
@@ -220,7 +220,7 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
     if len(holders) == 1:
         remarks.append("no other node accepts pushes, so this is the only copy")
     if referrers:
-        remarks.append(f"with {referrers} {'referrer' if referrers == 1 else 'referrers'}")
+        remarks.append(f"with {count_text(referrers, 'referrer')}")
     lines = ["; ".join(remarks), *_changes(image, loaded, earlier, now["now"]), *_warnings(loaded, now)]
     print("\n".join(printable(f"{name}: {line}") for line in lines), file=sys.stderr)
     return loaded

@@ -17,7 +17,7 @@ from mirror.commands.push_agent import (
     push_client,
     pushed_view,
 )
-from mirror.commands.tables import printable
+from mirror.commands.tables import count_text, printable
 from mirror.local_api.client import AgentError, add_agent_option
 from mirror.oci import DOCKER_HUB, Digest, is_registry, parse_image_name
 from mirror.settings.options import DURATION, read_duration
@@ -132,7 +132,7 @@ def _skipped(
     for registry in sorted({each["name"].partition("/")[0] for each in view["images"]} - {view["registries"][0]}):
         for pattern in (f"{registry}/{each}" for each in words if _WILDCARD.search(each)):
             if count := len(set(select_names(view, [pattern], [], older_than_s)).difference(names)):
-                yield f"skipped {count} {'name' if count == 1 else 'names'} of {registry}; use the pattern '{pattern}'"
+                yield f"skipped {count_text(count, 'name')} of {registry}; use the pattern '{pattern}'"
 
 
 def select_names(

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands
 from mirror.commands.asking import add_asking
-from mirror.commands.tables import duration_text, printable, size_text, table_lines
+from mirror.commands.tables import count_text, duration_text, printable, size_text, table_lines
 
 if TYPE_CHECKING:
     import argparse
@@ -41,7 +41,7 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
     behind = f", {index['owners_behind']} members behind by {index['lag_seconds']:.1f} s" * bool(index["owners_behind"])
     yield f"index: {index['keys']:,} objects and tags, {index['pairs']:,} with their holders{behind}"
     slots = f"{status['uploads']} of {status['upload_slots']} upload slots in use"
-    yield f"in flight: {status['transfers']} objects; {slots}"
+    yield f"in flight: {count_text(status['transfers'], 'object')}; {slots}"
     new = status.get("new_containers", {})
     if any(new.values()):
         yield f"new containers: {new['here']} of {sum(new.values())} found their image here"

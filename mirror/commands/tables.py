@@ -29,6 +29,11 @@ def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
         yield "  ".join(padded).rstrip()
 
 
+def count_text(count: int, noun: str) -> str:
+    """A count with a noun whose plural ends in s: 1 node, 2 nodes."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
 def size_text(size: float) -> str:
     """A number of bytes for people: 31.4 MB."""
     for unit in _UNITS:

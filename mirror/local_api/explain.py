@@ -103,7 +103,7 @@ class Explanation:
     """An image: what its tag means and who says so, the last answer about the tag, and the objects.
 
     `protected`: each object is given to those alone whom the registry lets in. `complete` is False when time ran out,
-    or there are more than `PARTS_MAX` objects.
+    or there are more than `PARTS_MAX` objects. `pushed`: the source "upstream" stands for the cluster's own copies.
     """
 
     image: str
@@ -113,6 +113,7 @@ class Explanation:
     protected: bool = False
     parts: list[Part] = field(default_factory=list)
     complete: bool = True
+    pushed: bool = False
 
 
 class Cluster(Index, Protocol):
@@ -159,6 +160,7 @@ class Explainer:
         last = self._last(repository, kind, reference)
         policy = self.policy()
         explanation = Explanation(name, str(digest), meaning, last, policy.is_protected(repository.registry))
+        explanation.pushed = self.is_pushed(repository.registry)
         mirrored = policy.mirrors(repository, reference)
         try:
             async with asyncio.timeout(ANSWER_S_MAX):

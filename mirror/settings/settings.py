@@ -552,7 +552,8 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
     for name, value in document.items():
         where = _place(file, text, (name,))
         if name not in known:
-            raise SettingsError(f"{where} is no setting{question(name, known)}; there are {', '.join(sorted(known))}")
+            remedy = question(name, known) or "; `skvaller help serve` lists the settings"
+            raise SettingsError(f"{where} is no setting{remedy}")
         if name == "registries":
             try:
                 read_tables(value)

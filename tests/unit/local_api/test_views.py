@@ -198,7 +198,7 @@ async def test_only_so_many_may_listen(tmp_path: Path, monkeypatch: pytest.Monke
     [
         (["status"], "not from registries"),
         (["members"], "node-a*"),
-        (["find", "nginx:1.27"], f"{DIGEST} is on 1 nodes"),
+        (["find", "nginx:1.27"], f"{DIGEST} is on 1 node\n"),
         (["find", "nosuchimage"], "no node is known to have nosuchimage"),
         (["transfers"], "no transfers"),
         (["top"], "from peer node-b (not in the store)"),

@@ -17,6 +17,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from gossip import ClusterSecret
+from mirror.commands.explain import explanation_lines
 from mirror.oci import Digest
 from mirror.push import api, blobs, fetcher, names, service, upload
 from mirror.push.token import ANONYMOUS, PushTokens
@@ -110,6 +111,7 @@ async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, regis
             explained = await agent.send("GET", f"/-/api/explain?image={name}/app:v1")
             for text in (str(Digest.of(LAYER)), "the newest push", "nodes that hold the pushed image"):
                 assert text in explained.body.decode()
+            assert "upstream" not in "".join(explanation_lines(json.loads(explained.body)))
         assert registry.requests == []
         assert "push_registries" in (await agent.push("v1", LAYER, repository="/v2/real.test/app")).error
         assert (await agent.send("GET", f"/v2/real.test/app/blobs/{Digest.of(PRIVATE)}")).body == PRIVATE

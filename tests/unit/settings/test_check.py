@@ -30,7 +30,8 @@ def test_settings_are_valid_without_the_nodes_files_and_nothing_is_created(tmp_p
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("upload_slot = 2", "line 1: upload_slot is no setting"),
+        ("upload_slot = 2", "line 1: upload_slot is no setting (did you mean upload_slots?)\n"),
+        ("xyz = 2", "`skvaller help serve` lists the settings"),
         ('[registries."registry.test"]\nauthorise = "upstream"', "line 2"),
         ("peer_port = 29990", "ports must differ"),
     ],
