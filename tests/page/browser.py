@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from playwright.async_api import Error as PlaywrightError
 from playwright.async_api import async_playwright
 
 from tests.lab.requirements import require
@@ -79,6 +80,8 @@ async def visiting(url: str, view: str = "", width: int = 1360, height: int = 86
             yield visit
         except Exception as error:
             error.add_note(f"the browser reported: {visit.complaints}")
+            with suppress(PlaywrightError):
+                error.add_note(f"the page showed: {await page.inner_text('body', timeout=2000)}")
             raise
         finally:
             await browser.close()

@@ -19,13 +19,18 @@ LARGE_BYTES = 16 * 1024
 
 @dataclass(frozen=True)
 class Throttled:
-    """Middleware that waits after each piece of at most 1 MB."""
+    """Middleware that waits after each piece of at most 1 MB.
+
+    It does not offer ranges, because an agent would get around the limit with more connections.
+    """
 
     app: ASGIApp
     pause_s: float
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_slowly(message: Message) -> None:
+            if "headers" in message:
+                message["headers"] = [each for each in message["headers"] if each[0].lower() != b"accept-ranges"]
             await send(message)
             if len(message.get("body", b"")) > LARGE_BYTES:
                 await asyncio.sleep(self.pause_s)
