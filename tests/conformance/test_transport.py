@@ -299,14 +299,14 @@ async def test_requests_to_more_than_there_is_room_for_are_dropped_until_others_
     [asker] = await started(end, 1)
     for server in servers:
         asker.transport.send(server.router, [b"R", b"question"])
-    before = descriptors()
     asker.transport.send(late.router, [b"R", b"too much"])
     assert asker.counts["dropped"] == 1
     await until(lambda: all(server.asked for server in servers))
+    before = descriptors()
     await asyncio.sleep(0.5)
     asker.transport.send(late.router, [b"R", b"question"])
     await until(lambda: late.asked == [[b"R", b"question"]])
-    assert descriptors() <= before + 6, "one connection was closed for the one that was made"
+    await until(lambda: descriptors() <= before)  # libzmq closes the replaced connection in its own thread
 
 
 # Who is let in.
