@@ -96,51 +96,57 @@ def heads(draw: st.DrawFn) -> Head:
     return Head(draw(names), draw(epochs), version, draw(u64), base if known else 0, bytes(16) if known else b"")
 
 
+me = st.shared(members)
+"""The sender, which is the same member throughout one example."""
+
+
 @st.composite
-def messages(draw: st.DrawFn) -> tuple[Sender, Message]:
-    me = draw(members)
-    sender = Sender(me.name, me.epoch, draw(u64))
+def heartbeats(draw: st.DrawFn) -> Heartbeat:
+    member = draw(me)
     base, version = sorted(draw(st.tuples(u32, u32)))
-    head = Head(me.name, me.epoch, version, draw(u64), base, draw(st.binary(min_size=16, max_size=16)))
-    fingerprint = draw(st.binary(min_size=16, max_size=16))
-    message = draw(
-        st.one_of(
-            st.just(Heartbeat(me, head)),
-            st.builds(Deltas, st.lists(deltas(), max_size=4).map(tuple)),
-            st.builds(Members, st.lists(claims, max_size=4).map(tuple)),
-            st.builds(Heads, st.lists(heads(), max_size=4).map(tuple)),
-            st.just(Join(me)),
-            st.builds(Ping, st.just(me), u64),
-            st.builds(PingRequest, st.just(me), u64, members),
-            st.builds(Ack, members, u64),
-            st.builds(Nack, u64),
-            st.just(Compare(me, fingerprint)),
-            st.builds(Buckets, st.lists(u64, min_size=256, max_size=256).map(tuple)),
-            st.just(Busy()),
-            st.builds(
-                Versions,
-                st.lists(st.integers(0, 255), max_size=4).map(tuple),
-                st.lists(versions, max_size=4).map(tuple),
-            ),
-            st.builds(Pull, st.lists(standings, max_size=4).map(tuple)),
-            st.builds(
-                Part,
-                st.integers(1, 2**64 - 1),
-                st.booleans(),
-                st.lists(claims, max_size=3).map(tuple),
-                st.lists(deltas(), max_size=3).map(tuple),
-                st.lists(keys, max_size=4).map(tuple),
-                st.lists(pieces(), max_size=3).map(tuple),
-            ),
-            st.just(More()),
-            st.builds(Question, st.integers(0, 2**64 - 1), st.binary(max_size=100)),
-            st.builds(Answer, st.integers(0, 2**64 - 1), st.binary(max_size=100)),
-        )
-    )
-    return sender, message
+    return Heartbeat(member, Head(member.name, member.epoch, version, draw(u64), base, draw(fingerprints)))
 
 
-@given(messages())
+fingerprints = st.binary(min_size=16, max_size=16)
+# Built once: Hypothesis takes longer to validate these strategies than to draw from them.
+messages = st.tuples(
+    st.builds(lambda member, number: Sender(member.name, member.epoch, number), me, u64),
+    st.one_of(
+        heartbeats(),
+        st.builds(Deltas, st.lists(deltas(), max_size=4).map(tuple)),
+        st.builds(Members, st.lists(claims, max_size=4).map(tuple)),
+        st.builds(Heads, st.lists(heads(), max_size=4).map(tuple)),
+        st.builds(Join, me),
+        st.builds(Ping, me, u64),
+        st.builds(PingRequest, me, u64, members),
+        st.builds(Ack, members, u64),
+        st.builds(Nack, u64),
+        st.builds(Compare, me, fingerprints),
+        st.builds(Buckets, st.lists(u64, min_size=256, max_size=256).map(tuple)),
+        st.just(Busy()),
+        st.builds(
+            Versions,
+            st.lists(st.integers(0, 255), max_size=4).map(tuple),
+            st.lists(versions, max_size=4).map(tuple),
+        ),
+        st.builds(Pull, st.lists(standings, max_size=4).map(tuple)),
+        st.builds(
+            Part,
+            st.integers(1, 2**64 - 1),
+            st.booleans(),
+            st.lists(claims, max_size=3).map(tuple),
+            st.lists(deltas(), max_size=3).map(tuple),
+            st.lists(keys, max_size=4).map(tuple),
+            st.lists(pieces(), max_size=3).map(tuple),
+        ),
+        st.just(More()),
+        st.builds(Question, u64, st.binary(max_size=100)),
+        st.builds(Answer, u64, st.binary(max_size=100)),
+    ),
+)
+
+
+@given(messages)
 def test_what_is_encoded_comes_back(sent: tuple[Sender, Message]) -> None:
     assert decode("c", encode("c", *sent)) == sent
 
@@ -158,7 +164,7 @@ def test_any_frames_raise_only_the_decode_error(frames: list[bytes]) -> None:
 
 
 @settings(max_examples=300, deadline=None)
-@given(messages(), st.data())
+@given(messages, st.data())
 def test_a_damaged_message_raises_only_the_decode_error(sent: tuple[Sender, Message], data: st.DataObject) -> None:
     frames = encode("c", *sent)
     number = data.draw(st.integers(0, len(frames) - 1))
@@ -179,7 +185,7 @@ json_values = st.recursive(
 
 
 @settings(max_examples=300)
-@given(messages(), st.data())
+@given(messages, st.data())
 def test_a_header_with_wrong_values_raises_only_the_decode_error(
     sent: tuple[Sender, Message], data: st.DataObject
 ) -> None:
