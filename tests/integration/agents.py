@@ -19,6 +19,7 @@ from gossip import Node as GossipNode
 from mirror.cluster.keys import group_of
 from mirror.demo.scene import Agent as DemoAgent
 from mirror.oci import Digest
+from mirror.runtimes.containerd import ConfigureOptions, configure
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.process import Process
 from tests.waiting import until
@@ -138,8 +139,9 @@ class Agent:
         await self.command("configure", "--runtime", "podman", *which, *places)
 
     async def configure_containerd(self) -> None:
-        """Lead the node's containerd to the agent, with the product's own command."""
-        await self.command("configure", "--certs-dir", str(self.node.certs_d))
+        """Write the hosts.toml files as `skvaller configure` does, without the cost of starting Python for it."""
+        changes = configure(ConfigureOptions(self.node.certs_d))
+        assert not any(change.failed for change in changes), changes
 
 
 async def start_agents(

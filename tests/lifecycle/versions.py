@@ -67,7 +67,7 @@ def following(work: Path) -> Path:
 def eager(work: Path, piece_bytes: int | None = None) -> Path:
     """Today's code, whose agents always take pieces; of smaller layers as well if `piece_bytes` is given."""
     for package in ("gossip", "mirror"):
-        shutil.copytree(ROOT / package, work / package, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / package, work / package)  # with the bytecode, so agents compile only the edited files
     return make_eager(work, piece_bytes)
 
 
