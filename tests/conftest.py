@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 import uvloop
-from hypothesis import settings
+from hypothesis import is_hypothesis_test, settings
 
 # gRPC's handlers at a fork crash the child, now and then, before it becomes the program that a test starts.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
@@ -43,6 +43,12 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave Hypothesis out of the coverage: the tracer makes it three times slower, and its reach depends on chance."""
+    if is_hypothesis_test(getattr(item, "obj", None)):
+        item.add_marker(pytest.mark.no_cover)
 
 
 @pytest.fixture(autouse=True)

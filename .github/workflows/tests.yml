@@ -44,7 +44,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        environments: ["unit,integration,coverage", "simulation,faults", containerd2, "observability,k8s,page"]
+        environments: ["unit,coverage", integration, "simulation,faults", containerd2, "observability,k8s,page"]
     uses: ./.github/workflows/lab.yml
     with:
       environments: ${{ matrix.environments }}
