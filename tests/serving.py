@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -14,22 +13,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mirror.server.http_server import HttpServer
 from mirror.server.request_limits import RefusalObserver
+from tests.ports import free_port
 
 HOST = "127.0.0.1"
-
-
-_ports: set[int] = set()
-
-
-def free_port() -> int:
-    """A port that nobody listens on just now, and another one each time."""
-    while True:
-        with socket.socket() as probe:
-            probe.bind((HOST, 0))
-            port: int = probe.getsockname()[1]
-        if port not in _ports:
-            _ports.add(port)
-            return port
 
 
 def pouring(ended: asyncio.Event) -> ASGIApp:

@@ -18,7 +18,7 @@ from gossip import BindError, ClusterSecret
 from gossip.network.transport import Address, Handler, Transport
 from gossip.network.zmq_connection import create_zmq_connection
 from gossip.wire.codec import MESSAGE_BYTES_MAX
-from tests.integration.gossip.nodes import free_ports
+from tests.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -15,7 +15,8 @@ from pathlib import Path
 from mirror.app import run_agent
 from mirror.oci import OCI_MANIFEST, OCTET_STREAM
 from mirror.settings.settings import load
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 NAME = "registry.test"
 REPOSITORY = "lib/app"
@@ -289,10 +290,12 @@ async def start_agent(
         None,
     )
     agent.running = asyncio.create_task(run_agent(settings, lambda: settings, None), name=name)
-    async with asyncio.timeout(SOON_S):
-        while not await agent.knows(members if seed else 0):
-            assert not agent.running.done(), agent.running.result()
-            await asyncio.sleep(0.05)
+    try:
+        async with asyncio.timeout(SOON_S):
+            while not agent.running.done() and not await agent.knows(members if seed else 0):
+                await asyncio.sleep(0.05)
+    finally:  # an agent that fails to start leaves the scrape unanswered, and the timeout would hide its error
+        assert not agent.running.done(), agent.running.result()
     return agent
 
 

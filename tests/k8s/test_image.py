@@ -21,7 +21,8 @@ from tests.k8s.image import IMAGE, Image, built_image
 from tests.k8s.pod import Pod
 from tests.k8s.tools import ROOT, render, require
 from tests.lab.process import CommandError, Process, run
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -23,7 +23,8 @@ from tests.integration.agents import all_see
 from tests.page.browser import Visit, visiting
 from tests.page.slow_registry import Throttled, make_layer
 from tests.page.thousand import simulated_agent, thousand
-from tests.serving import HOST, free_port, serving
+from tests.ports import free_port
+from tests.serving import HOST, serving
 from tests.unwatched import Unwatched
 
 AGENTS = 10

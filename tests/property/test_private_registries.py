@@ -27,7 +27,8 @@ from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.fakes import FakeStore
 from tests.lab.registries import KINDS, zot
 from tests.lab.registries.projects import ANSWERS_TO_STRANGERS, PAGE, Projects, with_projects
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 NAME = "registry.corp"
 ALICE, BOB = "Basic alice", "Basic bob"

@@ -15,7 +15,8 @@ from gossip.errors import EpochFileError
 from mirror.error_words import in_words
 from mirror.errors import UnavailableError
 from mirror.stores.containerd.runtime import open_runtime
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 RAW = re.compile(r"Errno|Error|ssl:|\(|\[|None")
 

@@ -3,54 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import cache
 from typing import TYPE_CHECKING
 
 import zmq
 import zmq.asyncio
 
 from gossip import ClusterSecret, Config, Node
+from tests.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
 WAIT_S = 10.0
-PORTS = range(20000, 29900)
-BLOCK_PORTS = 100
 SECRET = ClusterSecret(b"a secret of tests, of more than thirty-two bytes")
 OTHER_SECRET = ClusterSecret(b"another secret, also of more than thirty-two bytes")
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody uses now. They are below the ephemeral range, so no outgoing connection takes them."""
-    found: list[int] = []
-    for port in PORTS:
-        if not _reserve(port // BLOCK_PORTS):
-            continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        found.append(port)
-        if len(found) == count:
-            return found
-    raise AssertionError("no free ports")
-
-
-@cache
-def _reserve(block: int) -> bool:
-    """Whether this process has a block of ports to itself. The kernel frees the lock when the process ends."""
-    with socket.socket(socket.AF_UNIX) as lock:
-        try:
-            lock.bind(f"\0skvaller-test-ports-{block}")
-        except OSError:
-            return False
-        lock.detach()
-    return True
 
 
 def configs(count: int, secret: ClusterSecret | None = None, cluster: str = "test") -> list[Config]:

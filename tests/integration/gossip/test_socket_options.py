@@ -13,7 +13,8 @@ import pytest
 import zmq
 
 from gossip.network.transport import Address, Handler, Transport
-from tests.integration.gossip.nodes import SECRET, free_ports
+from tests.integration.gossip.nodes import SECRET
+from tests.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 
 from mirror.oci import Digest
+from tests.ports import free_port
 from tests.repetitions import first_in_ci
-from tests.serving import HOST, free_port
+from tests.serving import HOST
 
 ROOT = Path(__file__).parents[3]
 MEGABYTE = 10**6

@@ -11,7 +11,8 @@ from starlette.routing import Route
 
 from mirror.commands.untaint import _is_warm, remove_taint
 from mirror.seeds.kubernetes import KubernetesApi
-from tests.serving import free_port, serving
+from tests.ports import free_port
+from tests.serving import serving
 
 KEY = "skvaller.example/starting"
 

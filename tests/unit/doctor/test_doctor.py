@@ -21,7 +21,8 @@ from mirror.installation.detection import Machine
 from mirror.runtimes.containerd_config import IMAGES, OLDER, ConfigFileError, Effective, effective, load
 from mirror.runtimes.podman import DROP_IN, RegistriesConf, Review, configure
 from mirror.settings.registry_ports import RegistryPort
-from tests.serving import HOST, answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import HOST, answering, scripted
 from tests.unit.runtimes.test_containerd import put
 
 CERTS = Path("/etc/containerd/certs.d")

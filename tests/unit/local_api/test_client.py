@@ -8,7 +8,8 @@ import pytest
 
 from mirror.cli import main
 from mirror.local_api.client import AgentError, NoAgentError, ask_agent
-from tests.serving import HOST, answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import HOST, answering, scripted
 
 
 def test_no_agent_is_an_error_that_says_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
@@ -32,7 +33,8 @@ def test_what_cannot_be_an_agent_is_wrong_usage(capsys: pytest.CaptureFixture[st
 
 
 async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
-    async def speak(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def speak(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")  # closing with an unread request would reset the connection
         writer.write(b"\xff\0\0\0\0\0\0\0\1\x7f")
         writer.close()
 

@@ -33,7 +33,8 @@ from mirror.settings.settings import load
 from mirror.stores.oci_layout import OciLayout
 from mirror.transfers.single_flight import Transfers
 from mirror.transfers.spool import Spool
-from tests.serving import HOST, free_port, serving
+from tests.ports import free_port
+from tests.serving import HOST, serving
 
 DATA = b"x" * 3000
 DIGEST = Digest.of(DATA)

@@ -15,7 +15,8 @@ from mirror.http1.connection import Connection
 from mirror.peers import client as peer_client
 from mirror.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
 from mirror.peers.health import Timing
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 BODY = b"0123456789" * 10
 GOOD = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n" + BODY

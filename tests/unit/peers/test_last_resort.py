@@ -18,7 +18,8 @@ from mirror.peers.ranking import PeerRanking
 from mirror.peers.source import LastResort, Peers
 from tests.fakes import FakeRegistry
 from tests.herds import Listed
-from tests.serving import answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import answering, scripted
 
 DATA = b"0123456789" * 10
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))

@@ -24,7 +24,8 @@ from mirror.peers.ranking import PeerRanking, Search
 from mirror.peers.source import TRIES_MAX, Peers
 from mirror.registry.endpoints import create_registry
 from tests.herds import Listed, lone_herd
-from tests.serving import HOST, Heard, Script, answering, free_port, scripted, serving
+from tests.ports import free_port
+from tests.serving import HOST, Heard, Script, answering, scripted, serving
 
 DATA = b"0123456789" * 10
 DIGEST = Digest.of(DATA)

@@ -33,7 +33,8 @@ from mirror.registry.endpoints import create_registry
 from mirror.server import request_limits
 from mirror.settings.settings import SettingsError, load
 from tests.herds import Listed
-from tests.serving import HOST, free_port, pouring, serving
+from tests.ports import free_port
+from tests.serving import HOST, pouring, serving
 from tests.unit.server.test_descriptors import limited_to
 
 DATA = random.Random(3).randbytes(3_000_000)

@@ -19,7 +19,8 @@ from mirror.registry.endpoints import create_registry
 from mirror.registry.middleware import LoopbackMiddleware
 from mirror.server.http_server import HttpServer
 from mirror.stores.oci_layout import OciLayout
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 BLOB = random.Random(5).randbytes(3_000_000)
 MANIFEST = b'{"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[]}'

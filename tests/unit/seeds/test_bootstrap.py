@@ -23,7 +23,8 @@ from mirror.seeds.kubernetes import KubernetesApi
 from mirror.seeds.lease_seed import LeaseSeed
 from mirror.seeds.page import PAGE_BYTES_MAX, Page
 from mirror.settings.settings import SettingsError
-from tests.serving import answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import answering, scripted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

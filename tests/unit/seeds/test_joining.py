@@ -9,7 +9,7 @@ import pytest
 from gossip import Config, Node
 from mirror.seeds import joining
 from mirror.seeds.joining import Joining, seed_places
-from tests.serving import free_port
+from tests.ports import free_port
 
 
 async def test_the_same_reason_is_repeated_now_and_then(

@@ -10,7 +10,8 @@ from starlette.responses import Response
 
 from mirror.server import draining
 from mirror.server.http_server import HttpServer
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 
 @asynccontextmanager

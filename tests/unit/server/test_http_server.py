@@ -17,7 +17,8 @@ from starlette.routing import Route
 
 from mirror.server import http_server
 from mirror.server.http_server import HttpServer
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 
 async def page(_: object) -> PlainTextResponse:

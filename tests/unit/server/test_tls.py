@@ -19,7 +19,8 @@ from mirror.registry.endpoints import create_registry
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND
 from mirror.server.zero_copy import ZeroCopy
 from mirror.stores.oci_layout import OciLayout
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 DATA = random.Random(5).randbytes(5_000_001)
 DIGEST = Digest.of(DATA)

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from mirror.server.watchdog import CLOSE_AFTER_S, EXIT_AFTER_S, EXIT_CODE
-from tests.serving import HOST, free_port
+from tests.ports import free_port
+from tests.serving import HOST
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """

@@ -25,7 +25,8 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from mirror.content.pieces import FilePiece
 from mirror.server import http_server, sendfile, zero_copy
 from mirror.server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
-from tests.serving import HOST, free_port, serving
+from tests.ports import free_port
+from tests.serving import HOST, serving
 from tests.waiting import until
 
 MEGABYTE = 1024 * 1024

@@ -18,7 +18,8 @@ from mirror.settings.settings import Settings, SettingsError
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import Heard, Script, answering, free_port, scripted, serving
+from tests.ports import free_port
+from tests.serving import Heard, Script, answering, scripted, serving
 
 REGISTRY = "registry.test"
 CHALLENGE = 'Bearer realm="https://auth.test/token",service="registry"'

@@ -18,7 +18,8 @@ from mirror.oci import Digest, Kind, Repository
 from mirror.upstream.address_guard import AddressGuard, is_refused
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import HOST, Heard, Scripted, answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import HOST, Heard, Scripted, answering, scripted
 
 BLOB = b"content"
 DIGEST = Digest.of(BLOB)

@@ -26,7 +26,8 @@ from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.refusals import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
-from tests.serving import HOST, Heard, Script, answering, free_port, scripted
+from tests.ports import free_port
+from tests.serving import HOST, Heard, Script, answering, scripted
 
 REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "lib/app")
