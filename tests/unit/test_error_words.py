@@ -49,7 +49,8 @@ async def test_what_a_server_can_do_wrong() -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
 
-    async def close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")  # closing with an unread request would reset the connection
         writer.close()
 
     async def wait(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
