@@ -48,7 +48,7 @@ async def test_a_new_node_is_ready_when_it_has_what_most_others_use(lab: Lab) ->
         (new,) = await lab.add_nodes(1)
         agent = Agent(new, f"{old[0].address}:{ROUTER_PORT}", [registry, private], ("--zone", "zone-0", *extra))
         registry.forget()
-        await agent.configure_containerd()  # first, because the agent may join while the command runs
+        await agent.configure_containerd()
         await agent.start()
         assert not await is_joined(agent)
         await until(lambda: is_joined(agent), 60)
