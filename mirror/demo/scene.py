@@ -12,7 +12,7 @@ import secrets
 import socket
 import sys
 import sysconfig
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
@@ -236,12 +236,11 @@ async def running_agents(
     secret_file = directory / "secret"
     secret_file.touch(mode=0o600)
     secret_file.write_text(secrets.token_hex(32))
-    ports = _free_ports(5 * len(names))
-    agents = [
-        Agent(name, directory, ports[5 * place : 5 * place + 5], zones[place % len(zones)])
-        for place, name in enumerate(names)
-    ]
     async with AsyncExitStack() as stack:
+        agents = [
+            Agent(name, directory, [_reserve_port(stack) for _ in range(5)], zones[place % len(zones)])
+            for place, name in enumerate(names)
+        ]
         seeds = ""
         for agent in agents:
             stack.push_async_callback(agent.stop)
@@ -321,10 +320,12 @@ async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, tim
                 ) from None
 
 
-def _free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now. Somebody may take one before its agent does; then that one does not start."""
-    with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for listener in listeners:
-            listener.bind((LOOPBACK, 0))
-        return [listener.getsockname()[1] for listener in listeners]
+def _reserve_port(stack: AsyncExitStack) -> int:
+    """A free port that the kernel assigns to no other socket until `stack` closes.
+
+    An agent can still listen on it, because both sockets set SO_REUSEADDR and this one never listens.
+    """
+    reservation = stack.enter_context(socket.socket())
+    reservation.bind((LOOPBACK, 0))
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return int(reservation.getsockname()[1])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from mirror.demo.scene import (
     LAYERS,
     REPOSITORY,
     TAG,
+    Agent,
     DemoRegistry,
     SceneError,
     build_demo_image,
@@ -112,6 +114,19 @@ async def test_an_agent_that_cannot_start_is_told_with_its_log(tmp_path: Path, m
     with pytest.raises(SceneError, match=r"(?s)node-x ended with 1:\n.*cannot be used as an image layout"):
         async with running_agents(["node-x"], tmp_path, "http://127.0.0.1:1"):
             pass
+
+
+async def test_another_program_cannot_take_a_port_before_its_agent_listens(tmp_path, monkeypatch):
+    start = Agent.start
+
+    async def start_after_another_program(agent, **arguments):
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", agent.router_port))
+        await start(agent, **arguments)
+
+    monkeypatch.setattr(Agent, "start", start_after_another_program)
+    async with running_agents(["node-x"], tmp_path, "http://127.0.0.1:1") as (agent,):
+        socket.create_connection(("127.0.0.1", agent.router_port)).close()
 
 
 def fetched(server: str, name: str = "layer 1") -> Fetched:
