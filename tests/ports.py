@@ -4,6 +4,7 @@ They are below the ephemeral range, so the kernel gives them to no other socket.
 """
 
 import socket
+import threading
 from collections import deque
 from functools import cache
 
@@ -12,23 +13,25 @@ BLOCK_PORTS = 100
 
 _recent = deque(maxlen=200)
 """Ports that were returned last. Their servers may not listen yet."""
+_choosing = threading.Lock()
 
 
 def free_ports(count: int) -> list[int]:
     """Ports that nobody uses now."""
     found = []
-    for port in PORTS:
-        if port in _recent or not _reserve(port // BLOCK_PORTS):
-            continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
+    with _choosing:
+        for port in PORTS:
+            if port in _recent or not _reserve(port // BLOCK_PORTS):
                 continue
-        found.append(port)
-        if len(found) == count:
-            _recent.extend(found)
-            return found
+            with socket.socket() as probe:
+                try:
+                    probe.bind(("127.0.0.1", port))
+                except OSError:
+                    continue
+            found.append(port)
+            if len(found) == count:
+                _recent.extend(found)
+                return found
     raise AssertionError("no free ports")
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
-import socket
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -21,6 +20,7 @@ from mirror.observability.metrics import Metrics
 from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest
 from mirror.push.token import PushTokens
 from mirror.settings.settings import Settings, load
+from tests.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -110,9 +110,7 @@ async def agents(directory: Path, count: int = 1, file: Path | None = None, keep
     secret = directory / "secret"
     secret.touch(0o600)
     secret.write_text("a secret of at least thirty-two bytes, for tests")
-    with ExitStack() as listeners:
-        bound = [listeners.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5 * count)]
-        ports = [each.getsockname()[1] for each in bound]
+    ports = free_ports(5 * count)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))

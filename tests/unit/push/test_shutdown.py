@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from gossip import ClusterSecret
 from mirror.oci import Digest
 from mirror.push.token import PushTokens
+from tests.ports import free_port
 from tests.unit.push.agents import APP, PORTS
 
 if TYPE_CHECKING:
@@ -30,8 +31,7 @@ sys.exit(run(sys.argv[1:]))
 
 def test_handing_over_and_finishing_transfers_share_one_grace_period(tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_bytes(SECRET)
-    with ExitStack() as stack:
-        ports = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in PORTS}
+    ports = {name: free_port() for name in PORTS}
     flags = ports | {"address": "127.0.0.1", "secret_file": secret, "grace_s": GRACE_S, "registries_dir": tmp_path}
     flags |= {"store": "oci-layout", "layout_dir": tmp_path / "layout", "push": "true", "push_dir": tmp_path / "pushed"}
     words = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]

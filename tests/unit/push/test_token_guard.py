@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import re
-import socket
 from urllib.parse import urlencode
 
 import pytest
@@ -13,6 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from mirror.oci import Digest
+from tests.ports import free_port
 from tests.unit.push.agents import agents
 
 BLOB = b"a layer of a registry"
@@ -51,9 +51,7 @@ async def registry():
 
 @pytest.fixture
 async def agent(tmp_path, registry):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-        listener.close()
+    port = free_port()
     flags = {"registries": f"real.test={registry.location}", "registry_ports": f"real.test={port}"}
     async with agents(tmp_path, **flags) as (only,):
         own = f"http://127.0.0.1:{port}/v2/"

@@ -51,7 +51,7 @@ def process(hang_s: float, patience: float = 1.0) -> Iterator[tuple[subprocess.P
     child = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert child.stdout is not None
-        assert child.stdout.readline() == "ready\n"
+        assert child.stdout.readline() == "ready\n", child.stderr.read()
         yield child, port
     finally:
         child.kill()
@@ -61,7 +61,7 @@ def process(hang_s: float, patience: float = 1.0) -> Iterator[tuple[subprocess.P
 def accepts(port: int) -> bool:
     try:
         socket.create_connection((HOST, port), timeout=1).close()
-    except ConnectionRefusedError:
+    except ConnectionError:  # refused, or reset by a listener that closes at that moment
         return False
     return True
 
