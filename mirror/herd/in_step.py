@@ -4,6 +4,9 @@ containerd 2 downloads three layers at a time, and each node's picks other ones.
 to get it from one whose link is busy with the next, and all behind it wait. So an agent also takes a layer that its
 runtime has skipped, if a node next to it is taking that one now. A node that pulls alone takes nothing more. Nor does
 one whose runtime asks in order: it is only behind, and one more layer would hold up all that follow it.
+
+The agent fetches at most two such layers of an image, only if the spool can hold them, and never with
+`verify = "always"`. It drops a layer that the runtime does not request.
 """
 
 from __future__ import annotations
