@@ -15,6 +15,7 @@ import grpc
 import grpc.aio
 
 from mirror.oci import Digest
+from mirror.peers.quarantine import COMMIT_S
 from tests.lab.api.cri_pb2 import (
     AuthConfig,
     ImageSpec,
@@ -203,6 +204,13 @@ state = "{self.directory}/state"
         """
         await self.ctr("leases", "create", "--id", "for-a-moment")
         await self.ctr("leases", "rm", "--sync", "for-a-moment")
+
+    async def back_off(self) -> None:
+        """Stand in for the ten seconds that a kubelet waits after a failed pull.
+
+        containerd keeps wrong bytes until its garbage collection, and the agent sees no retry within `COMMIT_S`.
+        """
+        await asyncio.gather(self.collect_garbage(), asyncio.sleep(2 * COMMIT_S))
 
     async def ctr(self, *arguments: str, containerd_namespace: str = "k8s.io") -> str:
         """Run `ctr` against this node's containerd, in the node's network; returns what it printed."""

@@ -24,7 +24,6 @@ import pytest
 import pytest_asyncio
 
 from mirror.oci import Digest
-from mirror.peers.quarantine import COMMIT_S
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_see
 from tests.integration.bad_machine import BadMachine
 from tests.integration.bad_server import FAULTS, NAME
@@ -199,14 +198,6 @@ async def test_a_large_layer_of_a_wrong_size_is_replaced_and_no_pull_fails(scene
         server.heal()
 
 
-async def back_off(node: Node) -> None:
-    """Stands in for the ten seconds that a kubelet waits after a failed pull.
-
-    containerd keeps the wrong bytes until its garbage collection, and the agent sees no retry within `COMMIT_S`.
-    """
-    await asyncio.gather(node.collect_garbage(), asyncio.sleep(2 * COMMIT_S))
-
-
 async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not_asked_again(scene: Scene) -> None:
     image = await scene.publish("wrong")
     before = await scene.agents[0].metric("skvaller_blamed_deliveries_total")
@@ -215,7 +206,7 @@ async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not
     with pytest.raises(PullError):
         await scene.nodes[0].pull(image.name)
     assert large(image) not in scene.nodes[0].content()
-    await back_off(scene.nodes[0])
+    await scene.nodes[0].back_off()
     asked = len(scene.peer.asked)
     await scene.nodes[0].pull(image.name)
     assert image.objects() <= scene.nodes[0].content()
@@ -235,7 +226,7 @@ async def test_a_large_layer_that_upstream_gives_with_a_flipped_byte_is_never_co
         await scene.nodes[0].pull(image.name)
     assert large(image) not in scene.nodes[0].content()
     scene.upstream.heal()
-    await back_off(scene.nodes[0])
+    await scene.nodes[0].back_off()
     await scene.nodes[0].pull(image.name)
     assert image.objects() <= scene.nodes[0].content()
 

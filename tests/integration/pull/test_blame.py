@@ -37,7 +37,7 @@ async def test_after_a_full_disk_the_only_holder_serves_the_layer_again(lab: Lab
     with pytest.raises(PullError, match="no space left"):
         await agent.node.pull(image.name)
     subprocess.run(["mount", "-o", f"remount,size={3 * LAYER_BYTES}", disk], check=True)
-    await asyncio.sleep(2 * COMMIT_S)
+    await agent.node.back_off()
     await agent.node.pull(image.name)
     assert layer in agent.node.content()
     assert await agent.metric("skvaller_blamed_deliveries_total") == 0

@@ -24,7 +24,6 @@ WRONG = f"""if len(self.positions) > 1_000_000:
             self.positions = self.positions[5:]
         {RIGHT}"""
 """As a disk that returns wrong bytes. A store would notice if the test wrote to its file."""
-RETRY_S = 1.0
 UPDATED_S = 5.0
 
 
@@ -148,7 +147,7 @@ async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab
     with pytest.raises(PullError):
         await nodes[0].pull(image.name)
     assert registry.bytes_sent(layer) == 0, "the bytes came from the other node"
-    await asyncio.sleep(RETRY_S)
+    await nodes[0].back_off()
     await nodes[0].pull(image.name)
     assert image.objects() <= nodes[0].content()
 
