@@ -23,7 +23,6 @@ import aiohttp
 import trustme
 from aiohttp import web
 
-from mirror.access.policy import TAG_MOMENT_S
 from mirror.oci import ByteRange
 from tests.lab.failing_server import AGENT_PORT_OFFSET, FailingServer, Served, fail
 from tests.lab.images import Image, build_attested
@@ -62,7 +61,6 @@ class HostedRegistry:
         self._layout = lab.directory / f"images-{self.name}"
         self._signatures: dict[str, tuple[Path, float]] = {}
         self._builds = 0
-        self._published: set[str] = set()
 
     @classmethod
     @asynccontextmanager
@@ -92,9 +90,6 @@ class HostedRegistry:
         name, tag = f"{self.name}/{repository_and_tag}", f"build-{self._builds}"
         root = await asyncio.to_thread(build_attested, self._layout, tag, f"{name} {tag}", layer_bytes)
         await self.push(self._layout, tag, repository_and_tag)
-        if name in self._published:
-            await asyncio.sleep(TAG_MOMENT_S)  # until then, agents may share the registry's previous answer
-        self._published.add(name)
         return Image(name, root, self._layout)
 
     def copies(self, image: Image) -> float:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 import bcrypt
 
+from mirror.access.policy import TAG_MOMENT_S
 from tests.lab.front import Exchange, Front, TokenIssuer
 from tests.lab.images import HERE, Image, build
 from tests.lab.process import Process, run
@@ -46,6 +47,7 @@ class Registry:
         self.address = f"{host}:{port}"
         self._directory = directory
         self._backend = (host, port + 1)
+        self._pushed: set[str] = set()
         issuer = None
         if login and login.scheme == "bearer":
             issuer = TokenIssuer(login.username, login.password, public=login.public)
@@ -93,6 +95,9 @@ class Registry:
             *("--dest-tls-verify=false", *credentials),
             *(f"oci:{layout}:{tag}", f"docker://{_join(self._backend)}/{repository_and_tag}"),
         )
+        if repository_and_tag in self._pushed:
+            await asyncio.sleep(TAG_MOMENT_S)  # until then, agents may share the registry's previous answer
+        self._pushed.add(repository_and_tag)
 
     @property
     def exchanges(self) -> list[Exchange]:

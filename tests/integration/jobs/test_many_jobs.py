@@ -155,7 +155,6 @@ async def test_all_jobs_succeed_with_a_cold_cache_and_at_the_pull_limit(lab: Lab
         await jobs.pull(cold, count, anonymous=True)
         assert hub.copies(cold) == 0
         moved = await hub.publish("library/base:v1", LAYERS)
-        await asyncio.sleep(1)  # jobs share a tag's lookup for that long
         await jobs.pull(moved, count)
         assert "toomanyrequests" in (await jobs.ask("library/base/manifests/v1?ns=docker.io", "HEAD"))[1]
 

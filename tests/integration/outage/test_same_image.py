@@ -15,7 +15,6 @@ import re
 import signal
 import socket
 import ssl
-import time
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -256,7 +255,6 @@ class Comparison:
 
     def __init__(self, hub: Hub, hosts: dict[str, ContainerdHost | DockerHost]) -> None:
         self.hub, self.hosts = hub, hosts
-        self._pulled_at = 0.0
         self.mirrored = [host for name, host in hosts.items() if name.endswith("with")]
 
     async def move(self, name: str) -> str:
@@ -264,7 +262,6 @@ class Comparison:
         source = f"v{next(self.hub.versions)}"
         image = await self.hub.registry.publish(f"library/app:{source}", [1000])
         await self.hub.registry.push(image.layout, f"library-app-{source}", name.partition("/")[2])
-        await asyncio.sleep(self._pulled_at + TAG_MOMENT_S - time.monotonic())
         return str(image.root.digest)
 
     async def pull(self, name: str) -> dict[str, object]:
@@ -277,7 +274,6 @@ class Comparison:
                 return error
 
         results = await asyncio.gather(*map(attempt, self.hosts.values()))
-        self._pulled_at = time.monotonic()
         return dict(zip(self.hosts, results, strict=True))
 
     async def all_pull(self, name: str, digest: str) -> None:

@@ -168,7 +168,7 @@ async def test_an_old_agents_answer_reaches_a_node_that_was_away_until_that_agen
     await returning.process.stop()
 
     await new.push(registry)
-    await asyncio.sleep(2)  # nodes share an answer for a second, and date it in seconds
+    await asyncio.sleep(1)  # nodes date an answer in seconds
     await released.node.pull(name)
     await registry.stop()
     await api(bystander, f"explain?image={name}", str(new.digest))

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from mirror.access.policy import TAG_MOMENT_S
 from mirror.oci import OCI_MANIFEST, Digest
 from tests.integration.agents import (
     READY_TIMEOUT_S,
@@ -237,7 +236,6 @@ async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster
     agents = await start_agents(nodes, registry)
     old = await registry.publish("lib/app:v1", [MEGABYTE])
     await one.pull(old.name, via="cri")
-    await asyncio.sleep(TAG_MOMENT_S)  # until then, the next node would get the same answer
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     await two.pull(new.name, via="cri")
     await all_see_image(agents, new, "n2")
