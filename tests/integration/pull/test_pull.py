@@ -262,6 +262,7 @@ async def test_skopeo_and_podman_go_to_the_registry_for_what_the_mirror_has_only
     # As with discarded layers: the node has the manifest, but not what it names. And the agents cannot help.
     for layer in image.layers():
         await nodes[0].ctr("content", "rm", str(layer))
+    await nodes[0].collect_garbage()  # only that deletes the files
     await all_see(agents, image.layers())
     for agent in agents:
         await agent.process.stop()
