@@ -6,10 +6,11 @@ panels are in collapsed rows. Use only stock panels: the tests run the queries, 
 
 from __future__ import annotations
 
+import json
 from itertools import count
 from pathlib import Path
 from string import ascii_uppercase
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from grafana_foundation_sdk.builders.common import (
     ReduceDataOptions,
@@ -30,7 +31,13 @@ from grafana_foundation_sdk.builders.stat import Panel as Stat
 from grafana_foundation_sdk.builders.table import Panel as Table
 from grafana_foundation_sdk.builders.timeseries import Panel as TimeSeries
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
-from grafana_foundation_sdk.models.common import LegendDisplayMode, LegendPlacement, StackingMode, TooltipDisplayMode
+from grafana_foundation_sdk.models.common import (
+    LegendDisplayMode,
+    LegendPlacement,
+    SortOrder,
+    StackingMode,
+    TooltipDisplayMode,
+)
 from grafana_foundation_sdk.models.dashboard import (
     DataSourceRef,
     DataTransformerConfig,
@@ -87,7 +94,26 @@ def dashboard() -> str:
         for graph in graphs:
             row.with_panel(graph.id(next(ids)))
         board.with_row(row)
-    return str(JSONEncoder(sort_keys=True, indent=2).encode(board.build())) + "\n"
+    document = json.loads(JSONEncoder().encode(board.build()))
+    remove_sdk_defaults(document)
+    return json.dumps(document, sort_keys=True, indent=2) + "\n"
+
+
+def remove_sdk_defaults(document: dict[str, Any]) -> None:
+    """Remove the fields that the SDK fills in and Grafana's own exports do not have.
+
+    One of them does harm: the SDK gives all variables the same `id`, and Grafana before 11.3 then finds none of them.
+    """
+    document["annotations"] = {"list": []}
+    del document["style"]
+    for variable in document["templating"]["list"]:
+        for field in ("id", "auto", "auto_count", "auto_min"):
+            del variable[field]
+    for top in document["panels"]:
+        for panel in (top, *top.get("panels", ())):
+            for field, default in (("repeatDirection", "h"), ("transparent", False), ("transformations", [])):
+                if panel.get(field) == default:
+                    del panel[field]
 
 
 def savings() -> Iterator[Stat]:
@@ -447,7 +473,7 @@ def in_range(counter: str, by: str = "") -> str:
 
 
 def hit_ratio(by: str = "") -> str:
-    """It has no value without pulls. A node may download more than it serves, as when a pull is cancelled."""
+    """The cache hit ratio; no value without pulls. A cancelled pull can make downloads exceed the bytes served."""
     return f"clamp_min(1 - {in_range('upstream_bytes', by)} / ({in_range('served_bytes', by)} > 0), 0)"
 
 
@@ -520,9 +546,9 @@ def problems(title: str, text: str, query: str) -> Stat:
 
 
 def lines(title: str, text: str, unit: str, *series: tuple[str, str], stacked: bool = False) -> TimeSeries:
-    """A panel with lines over time; `series` are queries and what their lines are called."""
+    """A panel with lines over time; `series` are pairs of a query and its legend."""
     legend = VizLegendOptions().display_mode(LegendDisplayMode.LIST).placement(LegendPlacement.BOTTOM).show_legend(True)
-    tooltip = VizTooltipOptions().mode(TooltipDisplayMode.MULTI)
+    tooltip = VizTooltipOptions().mode(TooltipDisplayMode.MULTI).sort(SortOrder.NONE)
     panel = TimeSeries().title(title).description(text).unit(unit).datasource(SOURCE).min(0).height(8).span(12)
     panel = panel.legend(legend).tooltip(tooltip).fill_opacity(30 if stacked else 0)
     if stacked:
@@ -533,7 +559,7 @@ def lines(title: str, text: str, unit: str, *series: tuple[str, str], stacked: b
 
 
 def colours(base: str, *steps: Threshold) -> ThresholdsConfig:
-    """Without thresholds of its own, a panel turns red at 80."""
+    """A panel's thresholds. Without any, Grafana turns it red at 80."""
     return ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps([Threshold(None, base), *steps])
 
 
