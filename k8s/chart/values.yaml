@@ -9,6 +9,8 @@ commonLabels: {}
 
 image:
   # The image repository. No image is published yet: build one from k8s/Dockerfile and push it.
+  # A new node pulls this image without the mirror. So that nodes can join during an outage of your workloads' registry,
+  # use another registry, or preload the image on the nodes (k8s/README.md).
   repository: registry.example.com/skvaller
   # The image tag. Defaults to the chart's appVersion.
   tag: ""
@@ -76,7 +78,8 @@ containerd:
   # The containerd namespaces whose tags are shared.
   namespaces: [k8s.io]
   # With discard_unpacked_layers, the space for layers that each node keeps anyway: a size such as 10Gi, or a share of
-  # the disk such as 25%. With "0", those nodes share layers only while they download them.
+  # the disk such as 25%. With "0", those nodes share layers only while they download them. When no agent
+  # runs on a node for 24 to 30 hours, as after an uninstall, containerd releases these layers.
   pinBytesMax: "0"
 
 hosts:
@@ -158,7 +161,8 @@ resources:
 # chart creates the ResourceQuota that GKE requires.
 priorityClassName: system-node-critical
 
-# Run on all nodes, whatever their taints.
+# Run on all nodes, whatever their taints. The Job of the uninstall hook uses only the entries that have a key, because
+# it must avoid dead nodes. So if all your nodes are tainted, add an entry for one of those taints.
 tolerations:
   - operator: Exists
 

@@ -1,6 +1,6 @@
 ---
 # Source: skvaller/templates/quota.yaml
-# GKE lets pods of the system's priority classes into other namespaces than kube-system only where a quota says so.
+# Outside kube-system, GKE admits pods with a system priority class only if a quota covers that class.
 apiVersion: v1
 kind: ResourceQuota
 metadata:
@@ -21,7 +21,7 @@ spec:
         values: [system-node-critical]
 ---
 # Source: skvaller/templates/serviceaccount.yaml
-# The pods have an identity of their own, and its token only where a value asks for something that needs it.
+# The pods' own account. Its token is mounted only in the containers that use the API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -50,8 +50,8 @@ data:
   skvaller.toml: ""
 ---
 # Source: skvaller/templates/service.yaml
-# Its DNS name means all agents' addresses: any of them lets a new one into the cluster. Also those that are not ready
-# yet, since the first ones have nobody else.
+# This name resolves to all agents, and a new agent can join through any of them. It includes agents that are not ready,
+# so that the first ones find each other.
 apiVersion: v1
 kind: Service
 metadata:
@@ -92,7 +92,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # Two agents cannot have one node's ports: the old one goes first.
+      # Two agents cannot share a node's ports, so the old one stops first.
       maxSurge: 0
       maxUnavailable: 1
   template:
@@ -103,10 +103,10 @@ spec:
         app.kubernetes.io/name: skvaller
         app.kubernetes.io/version: 0.4.0
     spec:
-      # The seeds are a name that only the cluster's DNS knows.
+      # Only the cluster's DNS can resolve the seed Service.
       dnsPolicy: ClusterFirstWithHostNet
       serviceAccountName: skvaller
-      # The variables of a service named skvaller would look like settings.
+      # The variables for a Service named skvaller would look like the agent's settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       hostNetwork: true
@@ -130,8 +130,8 @@ spec:
         - operator: Exists
       priorityClassName: system-node-critical
       initContainers:
-        # Leads containerd to the agent for the first time. A file that cannot be handled is told, and keeps no agent away;
-        # a directory that cannot be written is a mistake in the values.
+        # Configures containerd before the agent starts. A bad hosts.toml is only logged. A read-only directory means that
+        # the values are wrong, and stops the pod.
         - name: hosts-once
           image: registry.example.com/skvaller:0.4.0
           imagePullPolicy: IfNotPresent
@@ -151,14 +151,14 @@ spec:
               type: RuntimeDefault
             capabilities:
               drop: [ALL]
-              # Files of other owners are written, and keep their owner and mode.
+              # To replace files of other users, and keep their owner and mode.
               add: [CHOWN, DAC_OVERRIDE, FOWNER]
           volumeMounts:
             - name: certs-0
               mountPath: /etc/containerd
             - name: certs-1
               mountPath: /etc/docker/certs.d
-            # No command starts without a directory for temporary files.
+            # Every command needs a directory for temporary files.
             - name: tmp
               mountPath: /tmp
             - name: containerd
@@ -246,7 +246,7 @@ spec:
             - name: metrics
               containerPort: 29994
               hostPort: 29994
-          # At the port that pulls depend on. An agent is ready without peers; it is alive while its event loop turns.
+          # Both probes use the port that pulls depend on. An agent is ready without peers, and live while its event loop runs.
           readinessProbe:
             httpGet:
               host: 127.0.0.1
@@ -278,8 +278,8 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
-            # The directory and not the socket: a containerd that starts again makes a new one.
-            # What is mounted in it goes here too when it goes on the node, or the pods' files could not be removed.
+            # The socket's directory, because containerd creates a new socket when it restarts. Unmounts must propagate from
+            # the node, or it could not delete the files of other pods.
             - name: containerd
               mountPath: /run/skvaller/containerd
               mountPropagation: HostToContainer
@@ -294,10 +294,10 @@ spec:
             - name: secret
               mountPath: /etc/skvaller/secret
               readOnly: true
-            # The hosts that led containerd before are asked by the agent. Their files may name each other by full path.
+            # The agent reads the registries' hosts.toml files, and doctor reads containerd's configuration. These files can
+            # refer to each other by absolute path, so the paths are the same as on the node.
             - name: certs-0
-              mountPath: /etc/containerd/certs.d
-              subPath: certs.d
+              mountPath: /etc/containerd
               readOnly: true
             - name: certs-1
               mountPath: /etc/docker/certs.d
@@ -305,8 +305,8 @@ spec:
             - name: config
               mountPath: /etc/skvaller/config
               readOnly: true
-        # Keeps containerd led to the agent, and leads it away when the pod goes, however it goes: by an uninstall of
-        # any kind, a drain, an upgrade. While no agent runs, containerd need not ask for it.
+        # Keeps the mirror in the hosts.toml files, and removes it whenever the pod stops: for an uninstall, a drain or an
+        # upgrade. containerd then does not try an agent that is gone.
         - name: hosts
           image: registry.example.com/skvaller:0.4.0
           imagePullPolicy: IfNotPresent
@@ -326,14 +326,14 @@ spec:
               type: RuntimeDefault
             capabilities:
               drop: [ALL]
-              # Files of other owners are written, and keep their owner and mode.
+              # To replace files of other users, and keep their owner and mode.
               add: [CHOWN, DAC_OVERRIDE, FOWNER]
           volumeMounts:
             - name: certs-0
               mountPath: /etc/containerd
             - name: certs-1
               mountPath: /etc/docker/certs.d
-            # No command starts without a directory for temporary files.
+            # Every command needs a directory for temporary files.
             - name: tmp
               mountPath: /tmp
             - name: containerd
@@ -350,15 +350,16 @@ spec:
                 sleep 600 & wait $!
               done
       volumes:
-        # The types that must exist make a wrong path an event of the pod, instead of an agent that has nothing.
+        # This directory must exist, so that a wrong path shows as an event of the pod.
         - name: containerd
           hostPath:
             path: /run/containerd
             type: Directory
+        # containerd creates this one only at its first pull. If the path is wrong, the agent's log and doctor say so.
         - name: content
           hostPath:
             path: /var/lib/containerd/io.containerd.content.v1.content
-            type: Directory
+            type: DirectoryOrCreate
         - name: state
           hostPath:
             path: /var/lib/skvaller

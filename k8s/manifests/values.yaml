@@ -1,3 +1,3 @@
-# The values that skvaller.yaml beside this file is rendered with (`python -m tests.k8s.render_manifests`).
+# The values from which `python -m tests.k8s.render_manifests` renders skvaller.yaml.
 secret:
   existingSecret: skvaller

@@ -1,5 +1,5 @@
-{{/* The agent's environment. What extraEnv sets comes after what the chart says, and in its place; a variable may name
-     those that stand before it. So an address that is set comes last: it may name one of extraEnv. */}}
+{{/* The agent's environment. extraEnv follows the chart's variables and replaces those of the same name. A variable can
+     refer only to earlier ones, so the value `address`, which may refer to extraEnv, comes last. */}}
 {{- define "skvaller.environment" -}}
 {{- $given := list }}
 {{- range .Values.extraEnv }}
@@ -24,7 +24,7 @@
 {{- toYaml $environment }}
 {{- end }}
 
-{{/* A value as text. YAML's numbers come as floats, and a large one would be written as 1e+06. */}}
+{{/* A value as text. Helm reads numbers as floats, and would write a large one as 1e+06. */}}
 {{- define "skvaller.text" -}}
 {{- if and (kindIs "float64" .) (eq . (floor .)) }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
 {{- end }}
@@ -151,7 +151,7 @@
   value: {{ .Values.logLevel | quote }}
 {{- end }}
 
-{{/* The agents' configuration file: what changes while they run. Keys come before the tables that `config` has. */}}
+{{/* The agents' configuration file, with the settings that they reload. In TOML, keys must precede the tables of `config`. */}}
 {{- define "skvaller.config" -}}
 {{- with .Values.prefetch.images }}
 prefetch_images = {{ toJson . }}

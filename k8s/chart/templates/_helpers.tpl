@@ -1,4 +1,4 @@
-{{/* The name of everything: the release's, with the chart's when that is not in it. */}}
+{{/* The name of all objects: the release's name, followed by the chart's name unless it already contains that. */}}
 {{- define "skvaller.name" -}}
 {{- $chart := .Values.nameOverride | default .Chart.Name }}
 {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride | trunc 50 | trimSuffix "-" }}
@@ -12,7 +12,7 @@
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
-{{/* The labels by which the pods are found. They never change. */}}
+{{/* The pods' selector labels. They must never change. */}}
 {{- define "skvaller.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -22,7 +22,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ include "skvaller.labelsWith" (list . dict) }}
 {{- end }}
 
-{{/* The labels of an object that may have more of its own, which count before the common ones. */}}
+{{/* The labels of an object with labels of its own, which take precedence over commonLabels. */}}
 {{- define "skvaller.labelsWith" -}}
 {{- $context := first . }}
 {{- $labels := include "skvaller.selector" $context | fromYaml }}
@@ -31,7 +31,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- toYaml (merge $labels (last .) $context.Values.commonLabels) }}
 {{- end }}
 
-{{/* What all containers may do: be root, and nothing more. */}}
+{{/* The security context of all containers on the nodes. Each adds its own capabilities. */}}
 {{- define "skvaller.securityContext" -}}
 runAsUser: 0
 runAsGroup: 0
@@ -53,7 +53,7 @@ seLinuxOptions:
 {{- end }}
 {{- end }}
 
-{{/* SKVALLER_SEEDS: the headless service's name, the Lease, and what else is wanted. */}}
+{{/* SKVALLER_SEEDS: the headless Service, the Lease, and the value `seeds`. */}}
 {{- define "skvaller.seeds" -}}
 {{- $seeds := list }}
 {{- if .Values.seeding.service }}
@@ -71,11 +71,16 @@ seLinuxOptions:
   readOnly: true
 {{- end }}
 
-{{/* Of all pods: on every node, with its network, and without the token that would be mounted into every container. */}}
-{{- define "skvaller.anywhere" -}}
+{{/* A pod on the host network. Only the containers that need the service account's token mount it. */}}
+{{- define "skvaller.hostPod" -}}
 hostNetwork: true
 automountServiceAccountToken: false
 {{- include "skvaller.pullSecrets" . }}
+{{- end }}
+
+{{/* Such a pod on every node that the values select. */}}
+{{- define "skvaller.anywhere" -}}
+{{ include "skvaller.hostPod" . }}
 {{- with .Values.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}
@@ -90,13 +95,13 @@ tolerations:
 {{- end }}
 {{- end }}
 
-{{/* Where containerd looks for hosts.toml files; what it has by default, and its configuration with it, when not said. */}}
+{{/* containerd's config_path: hosts.certsDir, or containerd's default. */}}
 {{- define "skvaller.certsDirs" -}}
 {{ .Values.hosts.certsDir | default "/etc/containerd/certs.d:/etc/docker/certs.d" }}
 {{- end }}
 
-{{/* The directories that have to be written for that. Beside the first of several lies the one that containerd's transfer
-     service looks for, and containerd's configuration: so there it is the directory above. */}}
+{{/* The directories to mount for that config_path. For a list, the parent of the first directory is mounted: it contains
+     containerd's configuration, and the combined path that containerd's transfer service reads. */}}
 {{- define "skvaller.certsMounts" -}}
 {{- $dirs := splitList ":" (include "skvaller.certsDirs" .) }}
 {{- if gt (len $dirs) 1 }}{{ dir (first $dirs) }}:{{ join ":" (rest $dirs) }}{{ else }}{{ first $dirs }}{{ end }}
@@ -111,12 +116,12 @@ tolerations:
 {{- end }}
 {{- end }}
 
-{{/* Whether the chart makes a secret, which takes rights in the API. */}}
+{{/* Whether the pods generate the cluster secret, for which they need API permissions. */}}
 {{- define "skvaller.makesSecret" -}}
 {{- if not .Values.secret.existingSecret }}true{{ end }}
 {{- end }}
 
-{{/* Of containers that run a command now and then. */}}
+{{/* The resources of containers that only run short commands. */}}
 {{- define "skvaller.smallResources" -}}
 requests:
   cpu: 5m
@@ -125,7 +130,7 @@ limits:
   memory: 128Mi
 {{- end }}
 
-{{/* Of the containers that write hosts.toml files; each runs a script of its own. */}}
+{{/* The common fields of the containers that write hosts.toml files. Each adds its own script. */}}
 {{- define "skvaller.hostsContainer" -}}
 image: {{ include "skvaller.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -136,24 +141,24 @@ securityContext:
   {{- include "skvaller.securityContext" . | nindent 2 }}
   capabilities:
     drop: [ALL]
-    # Files of other owners are written, and keep their owner and mode.
+    # To replace files of other users, and keep their owner and mode.
     add: [CHOWN, DAC_OVERRIDE, FOWNER]
 volumeMounts:
   {{- range $index, $dir := splitList ":" (include "skvaller.certsMounts" .) }}
   - name: certs-{{ $index }}
     mountPath: {{ $dir }}
   {{- end }}
-  # No command starts without a directory for temporary files.
+  # Every command needs a directory for temporary files.
   - name: tmp
     mountPath: /tmp
 {{- end }}
 
-{{/* What tells both commands where the files are; nothing when they find it in containerd's configuration. */}}
+{{/* The flag --certs-dir for `configure` and `cleanup`. Without it they read containerd's configuration. */}}
 {{- define "skvaller.certsFlag" -}}
 {{- with .Values.hosts.certsDir }} --certs-dir {{ . }}{{ end }}
 {{- end }}
 
-{{/* What containerd's configuration means depends on its version, which it is asked for. */}}
+{{/* Whether `configure` needs containerd's socket: it reads the configuration, whose meaning depends on the version. */}}
 {{- define "skvaller.asksVersion" -}}
 {{- if and .Values.containerd.enabled (not .Values.hosts.certsDir) }}true{{ end }}
 {{- end }}

@@ -14,7 +14,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # Two agents cannot have one node's ports: the old one goes first.
+      # Two agents cannot share a node's ports, so the old one stops first.
       maxSurge: 0
       maxUnavailable: {{ .Values.maxUnavailable }}
   template:
@@ -28,10 +28,10 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      # The seeds are a name that only the cluster's DNS knows.
+      # Only the cluster's DNS can resolve the seed Service.
       dnsPolicy: ClusterFirstWithHostNet
       serviceAccountName: {{ $name }}
-      # The variables of a service named skvaller would look like settings.
+      # The variables for a Service named skvaller would look like the agent's settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.graceSeconds 10 }}
       {{- include "skvaller.anywhere" . | nindent 6 }}
@@ -41,7 +41,7 @@ spec:
       {{- if or .Values.hosts.enabled (include "skvaller.makesSecret" .) }}
       initContainers:
         {{- if include "skvaller.makesSecret" . }}
-        # The first one writes the cluster secret into the chart's Secret, which is rendered without any.
+        # The chart renders an empty Secret. The first pod writes the cluster secret into it.
         - {{ include "skvaller.secretContainer" . | indent 10 | trim }}
           securityContext:
             {{- include "skvaller.securityContext" . | nindent 12 }}
@@ -49,8 +49,8 @@ spec:
               drop: [ALL]
         {{- end }}
         {{- if .Values.hosts.enabled }}
-        # Leads containerd to the agent for the first time. A file that cannot be handled is told, and keeps no agent away;
-        # a directory that cannot be written is a mistake in the values.
+        # Configures containerd before the agent starts. A bad hosts.toml is only logged. A read-only directory means that
+        # the values are wrong, and stops the pod.
         - name: hosts-once
           {{- include "skvaller.hostsContainer" . | nindent 10 }}
             {{- with include "skvaller.configureMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
@@ -77,7 +77,7 @@ spec:
               containerPort: {{ index $.Values.ports $port }}
               hostPort: {{ index $.Values.ports $port }}
             {{- end }}
-          # At the port that pulls depend on. An agent is ready without peers; it is alive while its event loop turns.
+          # Both probes use the port that pulls depend on. An agent is ready without peers, and live while its event loop runs.
           readinessProbe:
             httpGet:
               host: 127.0.0.1
@@ -103,8 +103,8 @@ spec:
               add: [NET_BIND_SERVICE]
               {{- end }}
           volumeMounts:
-            # The directory and not the socket: a containerd that starts again makes a new one.
-            # What is mounted in it goes here too when it goes on the node, or the pods' files could not be removed.
+            # The socket's directory, because containerd creates a new socket when it restarts. Unmounts must propagate from
+            # the node, or it could not delete the files of other pods.
             {{- if .Values.containerd.enabled }}
             - name: containerd
               mountPath: /run/skvaller/containerd
@@ -125,14 +125,11 @@ spec:
             {{- include "skvaller.tokenMount" . | nindent 12 }}
             {{- end }}
             {{- if .Values.hosts.enabled }}
-            # The hosts that led containerd before are asked by the agent. Their files may name each other by full path.
-            {{- $dirs := splitList ":" (include "skvaller.certsDirs" .) }}
-            {{- range $index, $dir := $dirs }}
+            # The agent reads the registries' hosts.toml files, and doctor reads containerd's configuration. These files can
+            # refer to each other by absolute path, so the paths are the same as on the node.
+            {{- range $index, $dir := splitList ":" (include "skvaller.certsMounts" .) }}
             - name: certs-{{ $index }}
               mountPath: {{ $dir }}
-              {{- if and (eq $index 0) (gt (len $dirs) 1) }}
-              subPath: {{ base $dir }}
-              {{- end }}
               readOnly: true
             {{- end }}
             {{- end }}
@@ -143,8 +140,8 @@ spec:
               readOnly: true
             {{- end }}
         {{- if .Values.hosts.enabled }}
-        # Keeps containerd led to the agent, and leads it away when the pod goes, however it goes: by an uninstall of
-        # any kind, a drain, an upgrade. While no agent runs, containerd need not ask for it.
+        # Keeps the mirror in the hosts.toml files, and removes it whenever the pod stops: for an uninstall, a drain or an
+        # upgrade. containerd then does not try an agent that is gone.
         - name: hosts
           {{- include "skvaller.hostsContainer" . | nindent 10 }}
             {{- with include "skvaller.configureMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
@@ -166,7 +163,7 @@ spec:
               done
         {{- end }}
         {{- if .Values.startupTaint }}
-        # Takes the taint off the node when the agent answers, or the node is warm, and then has nothing to do.
+        # Removes the startup taint once the agent is ready and has prefetched its images, and then idles.
         - name: taint
           image: {{ include "skvaller.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -194,15 +191,16 @@ spec:
         {{- end }}
       volumes:
         {{- if .Values.containerd.enabled }}
-        # The types that must exist make a wrong path an event of the pod, instead of an agent that has nothing.
+        # This directory must exist, so that a wrong path shows as an event of the pod.
         - name: containerd
           hostPath:
             path: {{ dir .Values.containerd.socket }}
             type: Directory
+        # containerd creates this one only at its first pull. If the path is wrong, the agent's log and doctor say so.
         - name: content
           hostPath:
             path: {{ .Values.containerd.contentDir }}
-            type: Directory
+            type: DirectoryOrCreate
         {{- end }}
         - name: state
           hostPath:
@@ -216,7 +214,7 @@ spec:
           secret:
             secretName: {{ . }}
             defaultMode: 0400
-            # Without it there are no private images ahead of time, and no reason to be without an agent.
+            # Without this Secret the agent still starts, but cannot prefetch private images.
             optional: true
         {{- end }}
         {{- if .Values.hosts.enabled }}

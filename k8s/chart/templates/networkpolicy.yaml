@@ -1,6 +1,6 @@
 {{- include "skvaller.defaults" . -}}
 {{- if .Values.networkPolicy.enabled }}
-# Most network plugins let policies pass by pods with the host's network; for those that do not, this opens the ports.
+# Opens the agents' ports for network plugins that apply policies to host-network pods. Most do not.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,6 +1,6 @@
 {{- include "skvaller.defaults" . -}}
 {{- if and (hasPrefix "system-" .Values.priorityClassName) (ne .Release.Namespace "kube-system") }}
-# GKE lets pods of the system's priority classes into other namespaces than kube-system only where a quota says so.
+# Outside kube-system, GKE admits pods with a system priority class only if a quota covers that class.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

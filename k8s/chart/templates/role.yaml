@@ -1,7 +1,7 @@
 {{- include "skvaller.defaults" . -}}
 {{- $name := include "skvaller.name" . }}
 {{- if or .Values.seeding.lease (include "skvaller.makesSecret" .) .Values.securityContextConstraints }}
-# What the pods may do in the Kubernetes API, for objects of these names alone.
+# The pods' API permissions, each limited to one named object.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -11,14 +11,14 @@ metadata:
     {{- include "skvaller.labels" . | nindent 4 }}
 rules:
   {{- if include "skvaller.makesSecret" . }}
-  # Read the cluster secret, and write the first one.
+  # Read the cluster secret, or write it if there is none yet.
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [{{ $name }}]
     verbs: [get, update]
   {{- end }}
   {{- if .Values.seeding.lease }}
-  # Make and hold the Lease through which agents find each other. (A PUT makes a Lease, and says its name.)
+  # Create and renew the Lease through which agents find each other. A PUT creates it, so resourceNames applies.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [{{ $name }}]

@@ -1,7 +1,7 @@
 {{- include "skvaller.defaults" . -}}
 {{- if .Values.seeding.service }}
-# Its DNS name means all agents' addresses: any of them lets a new one into the cluster. Also those that are not ready
-# yet, since the first ones have nobody else.
+# This name resolves to all agents, and a new agent can join through any of them. It includes agents that are not ready,
+# so that the first ones find each other.
 apiVersion: v1
 kind: Service
 metadata:

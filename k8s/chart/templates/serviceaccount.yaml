@@ -1,5 +1,5 @@
 {{- include "skvaller.defaults" . -}}
-# The pods have an identity of their own, and its token only where a value asks for something that needs it.
+# The pods' own account. Its token is mounted only in the containers that use the API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -28,8 +28,8 @@ subjects:
     name: {{ include "skvaller.name" . }}
     namespace: {{ .Release.Namespace }}
 ---
-# A role cannot say "its own node" or "this one field". So all that the account may do to a node is held to what is
-# needed: on the node that its pod runs on, take that one taint away.
+# A role cannot be limited to a pod's own node or to one field. This policy allows the account only to remove the startup
+# taint from the node that its pod runs on.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
