@@ -1,7 +1,7 @@
 """Import paths of earlier releases: they go on working, and lead to where things are now.
 
 A program that says `from gossip.or_set import Delta` runs with this release too. The project's own code uses today's
-paths only. Nothing here is loaded for `mirror` until somebody asks for a former path of it (`mirror.released`).
+paths only. Nothing here is loaded for `mirror` until somebody asks for a former path of it (`mirror.compat`).
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from types import ModuleType
 
 
 class FormerPaths(MetaPathFinder, Loader):
@@ -32,14 +32,25 @@ class FormerPaths(MetaPathFinder, Loader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in self._modules else None
+        if fullname not in self._modules:
+            return None
+        return ModuleSpec(fullname, self, is_package=any(path.startswith(f"{fullname}.") for path in self._modules))
 
     def exec_module(self, module: ModuleType) -> None:
-        """Give it all that the module has that took its place, for those who look through its names."""
+        """Copy the successor's names into the former module, so that `dir()` and `import *` find them."""
         former, now = module.__name__, import_module(self._modules[module.__name__])
-        kept = (name for name in vars(now) if not name.startswith("__") and f"{former}.{name}" not in self._names)
-        vars(module).update({name: vars(now)[name] for name in kept})
-        vars(module).update(__getattr__=self.names_of(former), __name__=now.__name__)
+        # A package keeps its own name, because Python looks for its modules below that name.
+        name = former if hasattr(module, "__path__") else now.__name__
+        vars(module).update(__getattr__=self.names_of(former), __name__=name)
+        for name, value in list(vars(now).items()):
+            path = f"{former}.{name}"
+            if path in self._modules:
+                # Importing a module binds its name in the package. Do that first, so that a function of that name wins.
+                import_module(path)
+                if isinstance(value, ModuleType) or not hasattr(now, "__path__"):
+                    continue
+            if (name == "__all__" or not name.startswith("__")) and path not in self._names:
+                vars(module)[name] = value
 
     def names_of(self, former: str) -> Callable[[str], object]:
         """The `__getattr__` of a former module, of a package that has its name now, and of one that lost some names."""

@@ -462,7 +462,7 @@ def total(query: str, by: str = "") -> str:
 
 
 def in_range(counter: str, by: str = "") -> str:
-    """By how much a counter of `mirror.observability.run_metrics` grew in the selected time range."""
+    """By how much a counter of `mirror.core.observability.run_metrics` grew in the selected time range."""
 
     def of_runs(extreme: str, metric: str) -> str:
         return f"{extreme} by (instance, run) ({extreme}_over_time({select(metric)}[$__range]))"

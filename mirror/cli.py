@@ -8,10 +8,10 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
 
-from mirror import released
 from mirror.commands import about, complain
 from mirror.commands.loading import quick_loading
 from mirror.commands.parser import Parser, summaries
+from mirror.compat import released
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def run(arguments: Sequence[str] | None) -> int:
     words = sys.argv[1:] if arguments is None else arguments
     # An agent loads no other command: it may start on a twentieth of a core.
     options = make_parser(agent_only=list(words[:1]) == ["serve"]).parse_args(words or ["--help"])
-    from mirror.settings.settings import SettingsError  # noqa: PLC0415 (loaded by now, in less time)
+    from mirror.core.options import SettingsError  # noqa: PLC0415 (loaded by now, in less time)
 
     try:
         return int(options.run(options))

@@ -12,7 +12,7 @@ from pathlib import Path
 from prometheus_client.metrics import MetricWrapperBase
 
 from gossip import Config, Node
-from mirror.observability.metrics import Metrics
+from mirror.core.observability.metrics import Metrics
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
 TABLE = "|---|---|---|---|"

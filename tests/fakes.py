@@ -8,16 +8,16 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from gossip import UnansweredError
-from mirror.cluster.members import Holder, Target
-from mirror.cluster.roster import Place, Roster
-from mirror.content.pieces import Piece
-from mirror.content.source import Content, MemoryBody, Request, read_all
-from mirror.errors import FullError, NotFoundError, NotYetError, SourceError, TooSlowError, UnavailableError
-from mirror.herd import Claims, Coordinator, Herd, Pace
-from mirror.herd.messages import Claim, Look, Question, Release, Renewal, read_question
-from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
-from mirror.peers.ranking import Search
-from mirror.transfers.single_flight import PENDING_S
+from mirror.core.content.chunks import Piece
+from mirror.core.content.source import Content, MemoryBody, Request, read_all
+from mirror.core.errors import FullError, NotFoundError, NotYetError, SourceError, TooSlowError, UnavailableError
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
+from mirror.p2p.coordination.messages import Claim, Look, Question, Release, Renewal, read_question
+from mirror.p2p.peers.ranking import Search
+from mirror.p2p.transfers.single_flight import PENDING_S
 from tests.herds import Listed
 
 DATA = random.Random(9).randbytes(12_000_000)
@@ -123,7 +123,7 @@ class FakeStore(FakeRegistry):
 
 @dataclass
 class FakeConnection:
-    """One response of a fake: a body, and a `mirror.content.source.Stream`."""
+    """One response of a fake: a body, and a `mirror.core.content.source.Stream`."""
 
     source: FakeRegistry
     positions: range

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from mirror.access.admission import Admission
-from mirror.access.authorization import Authorization
-from mirror.access.policy import Policy
-from mirror.access.tags import Tags
-from mirror.cluster.keys import Known
-from mirror.content.listings import Lists
-from mirror.content.source import Request, Source
-from mirror.herd.tags import Meaning
-from mirror.oci import Descriptor, Digest, Repository, Tag
+from mirror.core.content.listings import Lists
+from mirror.core.content.source import Request, Source
+from mirror.core.oci import Descriptor, Digest, Repository, Tag
+from mirror.p2p.cluster.keys import Known
+from mirror.p2p.coordination.tag_lookups import Meaning
+from mirror.pull.admission import Admission
+from mirror.pull.authorization import Authorization
+from mirror.pull.policy import Policy
+from mirror.pull.tag_resolution import Tags
 from mirror.upstream.source import Attesting
 
 
@@ -23,7 +23,7 @@ class Explaining(Protocol):
     """A registry, as far as it is asked for tags here."""
 
     async def resolve(self, request: Request) -> Descriptor:
-        """See `mirror.content.source.Source`."""
+        """See `mirror.core.content.source.Source`."""
         ...
 
 

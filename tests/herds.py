@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from mirror.cluster.members import Holder, Target
-from mirror.cluster.roster import Place, Roster
-from mirror.content.source import Content, FirstOf, Request, Source
-from mirror.herd import Claims, Herd, Pace
-from mirror.herd.messages import Lead, write
-from mirror.herd.source import Givers, Index
-from mirror.oci import Digest, Repository, Tag
-from mirror.peers.ranking import Search
-from mirror.peers.source import Peers
+from mirror.core.content.source import Content, FirstOf, Request, Source
+from mirror.core.oci import Digest, Repository, Tag
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.coordination import Claims, Herd, Pace
+from mirror.p2p.coordination.messages import Lead, write
+from mirror.p2p.coordination.source import Givers, Index
+from mirror.p2p.peers.ranking import Search
+from mirror.p2p.peers.source import Peers
 
 ME = Target("me", "1.1")
 

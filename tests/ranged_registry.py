@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
-from mirror.oci import ByteRange
+from mirror.core.oci import ByteRange
 from tests.serving import HOST
 
 STEP_BYTES = 64 * 1024

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from multidict import CIMultiDict
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from mirror.server.http_server import HttpServer
-from mirror.server.request_limits import RefusalObserver
+from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.request_limits import RefusalObserver
 from tests.ports import free_port
 
 HOST = "127.0.0.1"

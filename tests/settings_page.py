@@ -6,9 +6,9 @@ import re
 from dataclasses import MISSING
 from pathlib import Path
 
-from mirror.live_settings import RELOADED
-from mirror.settings.groups import grouped_settings
-from mirror.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from mirror.config.reload import RELOADED
+from mirror.config.settings.groups import grouped_settings
+from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
 
 DOCS = Path(__file__).parent.parent / "docs"
 PAGE = DOCS / "configuration.md"

@@ -10,17 +10,28 @@ import pytest
 ROOT = Path(__file__).parent.parent
 GENERATED = ROOT / "mirror" / "stores" / "containerd" / "api"
 
-MIRROR = """
-    retired
-    __main__ cli commands app doctor demo live_settings page local_api prefetch jobs push installation runtimes seeds
-    settings access pull herd registry peers transfers cluster observability stores server upstream http1 content swarm
-    oci disk errors error_words ticks tls version released
-"""
-GOSSIP = "retired planning simulation simulated_network node network protocol wire state"
-ORDER = {"mirror": MIRROR.split(), "gossip": GOSSIP.split()}
-"""A package or module imports only what stands behind it here, type annotations included."""
-INTERFACE = {"config", "counters", "errors", "released", "secret"}
-"""What all of `gossip` uses, and what knows nothing of the rest."""
+ORDER = {
+    "mirror": """
+        __main__ cli commands app admin ci push prefetch config pull p2p stores upstream core version compat
+    """,
+    "mirror.admin": "doctor page api",
+    "mirror.config": "reload installation runtimes settings",
+    "mirror.pull": """
+        admission tag_resolution offline_listings authorization docker_referrers provenance policy_overview
+        complete_images sources outages oci_api policy
+    """,
+    "mirror.p2p": "coordination pieces transfers peers cluster discovery",
+    "mirror.core": """
+        observability http_server http_client options content tls plain_text registry_state disk notifier ticks
+        error_text threads oci errors
+    """,
+    "gossip": "retired planning simulation simulated_network node network protocol wire state",
+}
+"""Within each package, an entry imports only the entries after it, type annotations included."""
+SHARED = {"gossip": {"config", "counters", "errors", "released", "secret"}}
+"""Modules that all of their package may import, and that import only each other."""
+RETIRED = Path("mirror/compat/retired")
+"""Adapters for earlier releases. They may import every part, and no part may import them."""
 
 PURE = (
     "gossip/config.py",
@@ -32,32 +43,34 @@ PURE = (
     "gossip/simulation.py",
     "gossip/state",
     "gossip/wire",
-    "mirror/access/policy.py",
-    "mirror/access/verdict.py",
-    "mirror/cluster/keys.py",
-    "mirror/cluster/meaning.py",
-    "mirror/cluster/members.py",
-    "mirror/cluster/protection.py",
-    "mirror/errors.py",
-    "mirror/herd/leases.py",
-    "mirror/herd/plan.py",
-    "mirror/oci.py",
-    "mirror/peers/headers.py",
-    "mirror/peers/health.py",
-    "mirror/peers/mac.py",
-    "mirror/peers/ranking.py",
+    "mirror/config/settings/toml_lines.py",
+    "mirror/core/content/piece_state.py",
+    "mirror/core/errors.py",
+    "mirror/core/oci.py",
+    "mirror/p2p/cluster/keys.py",
+    "mirror/p2p/cluster/members.py",
+    "mirror/p2p/cluster/protection.py",
+    "mirror/p2p/cluster/tag_precedence.py",
+    "mirror/p2p/coordination/leases.py",
+    "mirror/p2p/coordination/plan.py",
+    "mirror/p2p/discovery/election.py",
+    "mirror/p2p/peers/headers.py",
+    "mirror/p2p/peers/health.py",
+    "mirror/p2p/peers/mac.py",
+    "mirror/p2p/peers/ranking.py",
+    "mirror/p2p/pieces/download_policy.py",
+    "mirror/p2p/pieces/upload_policy.py",
     "mirror/prefetch/copies.py",
     "mirror/prefetch/detection.py",
-    "mirror/prefetch/guesses.py",
-    "mirror/prefetch/joining.py",
-    "mirror/prefetch/wish.py",
+    "mirror/prefetch/jobs.py",
+    "mirror/prefetch/new_node.py",
+    "mirror/prefetch/predictions.py",
+    "mirror/pull/outages/verdict.py",
+    "mirror/pull/policy.py",
     "mirror/push/catalog.py",
     "mirror/push/lifetimes.py",
     "mirror/push/manifests.py",
     "mirror/push/placement.py",
-    "mirror/seeds/election.py",
-    "mirror/settings/toml_lines.py",
-    "mirror/swarm",
     "mirror/upstream/ramp.py",
 )
 """No clock, no sockets, no chance of its own: inputs are arguments, outputs return values."""
@@ -89,45 +102,59 @@ def imports(path: Path) -> set[str]:
     return found
 
 
-def wrong_ways(package: str, root: Path = ROOT) -> list[str]:
-    """Imports of a package that point against its order."""
-    order = ORDER[package]
+def upward_imports(package: str, root: Path = ROOT) -> list[str]:
+    """List the imports within a package that break its order."""
+    order, shared, directory = ORDER[package].split(), SHARED.get(package, set()), root / package.replace(".", "/")
     found = []
-    for path in sorted((root / package).rglob("*.py")):
-        room = path.relative_to(root / package).parts[0].removesuffix(".py")
-        if room == "__init__" or GENERATED in path.parents:
+    for path in sorted(directory.rglob("*.py")):
+        entry = path.relative_to(directory).parts[0].removesuffix(".py")
+        if entry == "__init__" or GENERATED in path.parents or root / RETIRED in path.parents:
             continue
-        below = INTERFACE if room in INTERFACE else {*INTERFACE, *order[order.index(room) :]}
-        wrong = sorted(inner_imports(path, package) - below)
-        found += [f"{path.relative_to(root)} imports {package}.{module}" for module in wrong]
+        assert entry in {*order, *shared}, f"add {entry} to ORDER[{package!r}]"
+        allowed = shared if entry in shared else {*shared, *order[order.index(entry) :]}
+        upward = sorted(imported_entries(path, package) - allowed)
+        found += [f"{path.relative_to(root)} imports {package}.{name}" for name in upward]
     return found
 
 
-def inner_imports(path: Path, package: str) -> set[str]:
-    """The packages and modules directly below `package` that a file imports, for annotations too."""
-    found: set[str] = set()
+def imported_entries(path: Path, package: str) -> set[str]:
+    """Return the packages and modules directly below `package` that a file imports, also for annotations."""
+    names = []
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.ImportFrom) and node.module == package:
-            found.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom | ast.Import):
-            names = [node.module or ""] if isinstance(node, ast.ImportFrom) else [alias.name for alias in node.names]
-            found.update(name.split(".")[1] for name in names if name.startswith(f"{package}."))
-    return found
+        if isinstance(node, ast.ImportFrom):
+            names += [f"{node.module}.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+    prefix = f"{package}."
+    return {name.removeprefix(prefix).partition(".")[0] for name in names if name.startswith(prefix)}
 
 
 @pytest.mark.parametrize("package", ORDER)
 def test_packages_import_only_what_stands_below_them(package: str) -> None:
-    assert wrong_ways(package) == []
+    assert upward_imports(package) == []
 
 
 def test_an_import_that_points_the_wrong_way_is_found(tmp_path: Path) -> None:
-    (tmp_path / "mirror" / "stores").mkdir(parents=True)
-    (tmp_path / "mirror" / "stores" / "new.py").write_text("from mirror.oci import Digest\n")
-    assert wrong_ways("mirror", tmp_path) == []
-    (tmp_path / "mirror" / "stores" / "new.py").write_text(
-        "if TYPE_CHECKING:\n    from mirror.peers.mac import PeerMac\n"
-    )
-    assert wrong_ways("mirror", tmp_path) == ["mirror/stores/new.py imports mirror.peers"]
+    file = tmp_path / "mirror" / "p2p" / "peers" / "new.py"
+    file.parent.mkdir(parents=True)
+    file.write_text("from mirror.core.oci import Digest\nfrom mirror.p2p.cluster import keys\n")
+    assert upward_imports("mirror", tmp_path) == upward_imports("mirror.p2p", tmp_path) == []
+    file.write_text("from mirror.p2p import pieces\nif TYPE_CHECKING:\n    from mirror.pull.policy import Policy\n")
+    assert upward_imports("mirror", tmp_path) == ["mirror/p2p/peers/new.py imports mirror.pull"]
+    assert upward_imports("mirror.p2p", tmp_path) == ["mirror/p2p/peers/new.py imports mirror.p2p.pieces"]
+
+
+def test_every_listed_path_exists() -> None:
+    """A stale path matches nothing, which would turn its check off."""
+    entries = [f"{package.replace('.', '/')}/{entry}" for package, order in ORDER.items() for entry in order.split()]
+    assert [
+        path for path in [*PURE, *entries] if not (ROOT / path).exists() and not (ROOT / f"{path}.py").exists()
+    ] == []
+
+
+def test_no_part_imports_retired_code() -> None:
+    parts = [path for path in modules("mirror") if ROOT / RETIRED not in path.parents]
+    assert [path for path in parts if "retired" in imported_entries(path, "mirror.compat")] == []
 
 
 @pytest.mark.parametrize("path", modules("gossip"), ids=lambda path: path.stem)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Unwatched:
-    """Is told how a pull goes (a `mirror.demo.client.Progress`), and does not care."""
+    """Is told how a pull goes (a `mirror.commands.demo.client.Progress`), and does not care."""
 
     def begin(self, name: str, size: int) -> None:
         """Nothing."""

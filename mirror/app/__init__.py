@@ -17,7 +17,7 @@ Start with `lifecycle`. Each module imports only those below it.
 from typing import TYPE_CHECKING
 
 from mirror.app.lifecycle import run_agent
-from mirror.released import names_of
+from mirror.compat.released import names_of
 
 __all__ = ["run_agent"]
 

@@ -22,18 +22,18 @@ from mirror.app.agent import (
 )
 from mirror.app.services import Services, create_services
 from mirror.app.status import create_metrics_page
-from mirror.cluster.encryption import log_unencrypted_members
-from mirror.content.threads import started_threads
-from mirror.live_settings import LiveSettings
-from mirror.observability.member_log import log_members
-from mirror.observability.metrics import Metrics
-from mirror.server.http_server import HttpServer
-from mirror.server.library_threads import start_look_ups, threads_left
-from mirror.server.watchdog import EXIT_CODE, Watchdog
-from mirror.settings.own_address import watch_address
-from mirror.settings.settings import AUTO
-from mirror.settings.store_choice import LAYOUT
-from mirror.ticks import to_tick
+from mirror.config.reload import LiveSettings
+from mirror.config.settings.own_address import watch_address
+from mirror.config.settings.settings import AUTO
+from mirror.config.settings.store_choice import LAYOUT
+from mirror.core.http_server.library_threads import start_look_ups, threads_left
+from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.watchdog import EXIT_CODE, Watchdog
+from mirror.core.observability.member_log import log_members
+from mirror.core.observability.metrics import Metrics
+from mirror.core.threads import started_threads
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.encryption import log_unencrypted_members
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gossip import Node
-    from mirror.cluster.index import Cluster
-    from mirror.seeds.bootstrap import Bootstrap
-    from mirror.settings.settings import Settings
+    from mirror.config.settings.settings import Settings
+    from mirror.p2p.cluster.index import Cluster
+    from mirror.p2p.discovery.bootstrap import Bootstrap
 
 log = logging.getLogger("mirror.app")
 
@@ -69,11 +69,11 @@ async def run_agent(
     """Run an agent until SIGTERM or SIGINT, and return the process's exit code.
 
     `load` reads the settings again when `file` changes, or at SIGHUP; it raises
-    `mirror.settings.settings.SettingsError`. With `little_cpu` the agent lists its store only after it has begun to
-    serve, and the watchdog waits longer.
+    `mirror.config.settings.settings.SettingsError`. With `little_cpu` the agent lists its store only after it has begun
+    to serve, and the watchdog waits longer.
 
-    Raises `mirror.server.http_server.ListenError`, `gossip.GossipError` and `OSError`, alone or in a group, if the
-    agent cannot start or continue.
+    Raises `mirror.core.http_server.listener.ListenError`, `gossip.GossipError` and `OSError`, alone or in a group, if
+    the agent cannot start or continue.
     """
     stopping, stalled, loop = asyncio.Event(), asyncio.Event(), asyncio.get_running_loop()
     await prepare_loop(loop, stopping.set, grpc=settings.store != LAYOUT)

@@ -11,34 +11,34 @@ from starlette.middleware import Middleware
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 
-from mirror.access.admission import Switched
-from mirror.access.complete_images import AllOrNothing
-from mirror.access.docker_referrers import DockerReferrersMiddleware
-from mirror.app.status import probe_routes
-from mirror.content.source import FirstOf
-from mirror.local_api.control import control_routes
-from mirror.local_api.image_sizes import answer_image_sizes
-from mirror.local_api.prefetch import Prefetching, prefetch_routes
-from mirror.local_api.proof import HEADER as PROOF_HEADER
-from mirror.local_api.proof import CommandProof
-from mirror.local_api.routes import (
+from mirror.admin.api.command_auth import HEADER as PROOF_HEADER
+from mirror.admin.api.command_auth import CommandProof
+from mirror.admin.api.control import control_routes
+from mirror.admin.api.image_sizes import answer_image_sizes
+from mirror.admin.api.prefetch import Prefetching, prefetch_routes
+from mirror.admin.api.routes import (
     answer_part,
     create_local_api,
 )
-from mirror.local_api.savings import answer_given
-from mirror.observability.journal import PIECE
-from mirror.page import PAGE_PREFIX
-from mirror.page.token import TokenMiddleware
-from mirror.peers.piece_uploader import PieceUploader, Supply
-from mirror.peers.sample import sample_route
-from mirror.peers.upload_rate import Paced, UploadRate
-from mirror.peers.upload_slots import Surroundings, UploadSlots
+from mirror.admin.api.savings import answer_given
+from mirror.admin.page import PAGE_PREFIX
+from mirror.admin.page.token import TokenMiddleware
+from mirror.app.status import probe_routes
+from mirror.core.content.source import FirstOf
+from mirror.core.http_server.file_descriptors import WithinLimits
+from mirror.core.http_server.listener import HttpServer
+from mirror.core.observability.journal import PIECE
+from mirror.p2p.peers.sample import sample_route
+from mirror.p2p.peers.upload_rate import Paced, UploadRate
+from mirror.p2p.peers.upload_slots import Surroundings, UploadSlots
+from mirror.p2p.pieces.uploader import PieceUploader, Supply
+from mirror.p2p.transfers.single_flight import InFlight
 from mirror.prefetch.pods import Lookups
-from mirror.registry.endpoints import create_registry
-from mirror.registry.middleware import LoopbackMiddleware, PeerMacMiddleware
-from mirror.server.descriptors import WithinLimits
-from mirror.server.http_server import HttpServer
-from mirror.transfers.single_flight import InFlight
+from mirror.pull.admission import Switched
+from mirror.pull.complete_images import AllOrNothing
+from mirror.pull.docker_referrers import DockerReferrersMiddleware
+from mirror.pull.oci_api.endpoints import create_registry
+from mirror.pull.oci_api.middleware import LoopbackMiddleware, PeerMacMiddleware
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
     from mirror.app.sources import (
         Sources,
     )
-    from mirror.content.source import Source
-    from mirror.observability.metrics import Metrics
-    from mirror.settings.settings import Settings
+    from mirror.config.settings.settings import Settings
+    from mirror.core.content.source import Source
+    from mirror.core.observability.metrics import Metrics
 
 
 def create_client_listeners(

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 
 from gossip import ClusterSecret, Config, Node
 from gossip.config import OTHER_ADDRESS
-from mirror.cluster.index import BATCHES, JOBS, PEER_PORT, PEER_TLS, PIECES, PROTECTS
-from mirror.cluster.keys import group_of
-from mirror.cluster.refusals import Refusals
-from mirror.cluster.uses import PLATFORM
-from mirror.content.platforms import HERE
-from mirror.seeds.bootstrap import Bootstrap
-from mirror.seeds.joining import Joining
-from mirror.seeds.met import Met
+from mirror.core.content.platforms import HERE
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.index import BATCHES, JOBS, PEER_PORT, PEER_TLS, PIECES, PROTECTS
+from mirror.p2p.cluster.keys import group_of
+from mirror.p2p.cluster.rejection_log import Refusals
+from mirror.p2p.discovery.bootstrap import Bootstrap
+from mirror.p2p.discovery.join_diagnosis import Joining
+from mirror.p2p.discovery.known_members import Met
 
 if TYPE_CHECKING:
-    from mirror.settings.settings import Settings
+    from mirror.config.settings.settings import Settings
 
 log = logging.getLogger("mirror.app")
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from mirror.admin.api.prefetch import Prefetching
+from mirror.admin.page.token import read_token
 from mirror.app.jobs import create_job_listeners
 from mirror.app.listeners import (
     create_client_listeners,
@@ -17,8 +19,6 @@ from mirror.app.sources import (
     create_sources,
 )
 from mirror.app.status import status_routes
-from mirror.local_api.prefetch import Prefetching
-from mirror.page.token import read_token
 
 if TYPE_CHECKING:
     from contextlib import AsyncExitStack
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         Agent,
         Task,
     )
-    from mirror.server.http_server import HttpServer
+    from mirror.core.http_server.listener import HttpServer
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,9 @@
-"""The commands of `skvaller`, each in a module of its own: `add(commands)` declares it, and `run` is what it does.
+"""The commands of `skvaller`, one module each. A module's `add(commands)` declares its command.
 
-What a command needs is imported when it runs, so that `--help` answers at once. A command returns its exit code:
-0 done, 1 failed, 2 wrong usage.
+A command imports what it needs when it runs, so that `--help` is fast. It returns its exit code: 0 for success, 1 for
+a failure and 2 for wrong usage.
+
+Read `serve.py` first. `every.py` lists all commands.
 """
 
 from __future__ import annotations
@@ -9,8 +11,8 @@ from __future__ import annotations
 import argparse
 import sys
 
-from mirror.error_words import in_words
-from mirror.errors import without_credentials
+from mirror.core.error_text import in_words
+from mirror.core.errors import without_credentials
 
 Commands = argparse._SubParsersAction  # noqa: SLF001 (argparse has no public name for what add_subparsers returns)
 

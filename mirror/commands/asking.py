@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
-from mirror.local_api.client import AgentError, add_agent_option, ask_agent
 
 if TYPE_CHECKING:
     import argparse

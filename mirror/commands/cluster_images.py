@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def cluster_image_lines(view: Mapping[str, Any]) -> Iterator[str]:
-    """The answer of `mirror.local_api.images` as a table."""
+    """The answer of `mirror.admin.api.images` as a table."""
     if not view["images"]:
         yield "no node has an image with a tag"
         return

@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mirror.commands import Commands
-from mirror.oci import InvalidReferenceError, parse_registry
-from mirror.runtimes.atomic_files import Action, is_rehearsed
-from mirror.runtimes.podman import REGISTRIES_CONF
-from mirror.settings.installed import client_url
-from mirror.settings.registry_ports import read_registry_ports
-from mirror.settings.settings import SettingsError
+from mirror.config.runtimes.atomic_files import Action, is_rehearsed
+from mirror.config.runtimes.podman import REGISTRIES_CONF
+from mirror.config.settings.installed import client_url
+from mirror.config.settings.registry_ports import read_registry_ports
+from mirror.core.oci import InvalidReferenceError, parse_registry
+from mirror.core.options import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mirror.runtimes.atomic_files import Change
-    from mirror.runtimes.containerd import Mode
-    from mirror.runtimes.containerd_config import Version
-    from mirror.settings.registry_ports import RegistryPort
+    from mirror.config.runtimes.atomic_files import Change
+    from mirror.config.runtimes.containerd import Mode
+    from mirror.config.runtimes.containerd_config import Version
+    from mirror.config.settings.registry_ports import RegistryPort
 
 CERTS_DIR = Path("/etc/containerd/certs.d")
 CONFIG = Path("/etc/containerd/config.toml")
@@ -121,9 +121,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _configure(options: argparse.Namespace) -> int:
+    from mirror.config.runtimes import podman
+    from mirror.config.runtimes.containerd import Mode
     from mirror.push.registries_file import read_registries
-    from mirror.runtimes import podman
-    from mirror.runtimes.containerd import Mode
 
     registries = {}
     for text in options.registry:
@@ -161,10 +161,10 @@ def configure_docker(
     only_named: bool = False,
 ) -> list[Change]:
     """Do what `configure --runtime docker` does."""
-    from mirror.installation.detection import inspect_machine
-    from mirror.runtimes import docker
-    from mirror.runtimes.atomic_files import Change, FileTextError
-    from mirror.runtimes.docker_config import dockerd_arguments, read_config
+    from mirror.config.installation.detection import inspect_machine
+    from mirror.config.runtimes import docker
+    from mirror.config.runtimes.atomic_files import Change, FileTextError
+    from mirror.config.runtimes.docker_config import dockerd_arguments, read_config
 
     try:
         config = read_config(dockerd_arguments())
@@ -182,10 +182,10 @@ def lead_containerd(
 ) -> tuple[list[Change], bool]:
     """Do what `configure --enable` does; also tells whether containerd has to be restarted.
 
-    Within `mirror.runtimes.atomic_files.rehearsal` it tells what would be done.
+    Within `mirror.config.runtimes.atomic_files.rehearsal` it tells what would be done.
     """
-    from mirror.runtimes.containerd import Mode
-    from mirror.runtimes.containerd_drop_in import NAME
+    from mirror.config.runtimes.containerd import Mode
+    from mirror.config.runtimes.containerd_drop_in import NAME
 
     options = argparse.Namespace(
         certs_dir=None, containerd_config=CONFIG, containerd_socket=socket, mirror=mirror, only_named=False, enable=True
@@ -209,9 +209,9 @@ def _configure_containerd(
     options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode
 ) -> list[Change]:
     """Write where this containerd looks; when it looks nowhere, say so or change that."""
-    from mirror.runtimes.containerd import ConfigureOptions, configure
-    from mirror.runtimes.containerd_config import ConfigFileError, effective, load
-    from mirror.runtimes.containerd_drop_in import enable, is_enabled, lines_to_add
+    from mirror.config.runtimes.containerd import ConfigureOptions, configure
+    from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
+    from mirror.config.runtimes.containerd_drop_in import enable, is_enabled, lines_to_add
 
     def write(certs_dir: Path, *, transfer_service: bool = True) -> list[Change]:
         where = (certs_dir, options.mirror, registries, mode, options.only_named, transfer_service)
@@ -249,7 +249,7 @@ def _configure_containerd(
 
 def _containerd_version(socket: Path) -> Version:
     """That of the containerd that runs, else of the one that is installed, else of the newest that is known."""
-    from mirror.runtimes.containerd_config import NEWEST
+    from mirror.config.runtimes.containerd_config import NEWEST
     from mirror.stores.containerd.runtime import ask_version, version_number
 
     if found := asyncio.run(ask_version(socket)):
@@ -268,9 +268,9 @@ def _cleanup(options: argparse.Namespace) -> int:
 
 
 def _undo(options: argparse.Namespace) -> list[Change]:
-    from mirror.runtimes import containerd, docker, podman
-    from mirror.runtimes.containerd_config import DEFAULT_CONFIG_PATH, NEWEST, ConfigFileError, effective, load
-    from mirror.runtimes.containerd_drop_in import disable
+    from mirror.config.runtimes import containerd, docker, podman
+    from mirror.config.runtimes.containerd_config import DEFAULT_CONFIG_PATH, NEWEST, ConfigFileError, effective, load
+    from mirror.config.runtimes.containerd_drop_in import disable
 
     places, changes = [options.certs_dir], []
     if options.certs_dir is None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mirror.admin.api.client import AgentError, add_agent_option, control_agent
 from mirror.commands import Commands, complain
 from mirror.commands.image_names import check_name
 from mirror.commands.secret_option import add_secret_option, make_proof
-from mirror.local_api.client import AgentError, add_agent_option, control_agent
 
 if TYPE_CHECKING:
     import argparse

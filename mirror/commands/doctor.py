@@ -9,18 +9,18 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mirror.admin.api.client import add_agent_option
 from mirror.commands import Commands
 from mirror.commands.configure import CONFIG
-from mirror.local_api.client import add_agent_option
-from mirror.runtimes.podman import REGISTRIES_CONF
-from mirror.settings.installed import SETTINGS_FILE
-from mirror.settings.settings import CONFIG_VARIABLE, read_variable
+from mirror.config.runtimes.podman import REGISTRIES_CONF
+from mirror.config.settings.installed import SETTINGS_FILE
+from mirror.config.settings.settings import CONFIG_VARIABLE, read_variable
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
 
-    from mirror.doctor import Finding, Places
+    from mirror.admin.doctor import Finding, Places
 
 LABELS = {0: "ok", 1: "warning", 2: "PROBLEM", -1: "unknown", -2: "hint"}
 
@@ -51,7 +51,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from mirror.doctor import Places
+    from mirror.admin.doctor import Places
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
     docker = files[:3] == (None, CONFIG, None)  # otherwise the question is about another containerd
@@ -60,7 +60,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def examine(agent_url: str) -> int:
     """Do what `doctor` does without flags; returns its exit code."""
-    from mirror.doctor import Places
+    from mirror.admin.doctor import Places
 
     return _examine(Places(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)
 
@@ -70,7 +70,7 @@ def _settings_file() -> Path:
 
 
 def _examine(places: Places, *, as_json: bool) -> int:
-    from mirror.doctor import diagnose, gather
+    from mirror.admin.doctor import diagnose, gather
 
     findings = diagnose(asyncio.run(gather(places)))
     if as_json:

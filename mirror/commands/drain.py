@@ -8,11 +8,11 @@ import time
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, add_agent_option
 from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
 from mirror.commands.push_agent import add_token_option, declare, push_token, pushed_view
 from mirror.commands.tables import count_text, printable
-from mirror.local_api.client import AgentError, add_agent_option
 
 if TYPE_CHECKING:
     import argparse

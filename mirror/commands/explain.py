@@ -6,10 +6,10 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.image_names import check_name
 from mirror.commands.tables import printable
-from mirror.local_api.client import AgentError, add_agent_option, ask_agent
 
 if TYPE_CHECKING:
     import argparse
@@ -51,7 +51,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def explanation_lines(answer: dict[str, Any]) -> Iterator[str]:
-    """The agent's answer (a `mirror.local_api.explain.Explanation`) in lines for people; much of it others chose."""
+    """The agent's answer (a `mirror.admin.api.explain.Explanation`) in lines for people; much of it others chose."""
     return (printable(line) for line in _lines(answer))
 
 

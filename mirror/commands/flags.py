@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from mirror.settings.options import quoted, read_duration, read_flag
-from mirror.settings.repository_patterns import read_repositories
+from mirror.config.settings.repository_patterns import read_repositories
+from mirror.core.options import quoted, read_duration, read_flag
 
 if TYPE_CHECKING:
     from dataclasses import Field

@@ -33,7 +33,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
-    """A herd (`mirror.herd.watch.HerdWatch.look`) in lines for people."""
+    """A herd (`mirror.p2p.coordination.rollout_view.HerdWatch.look`) in lines for people."""
     nodes = {each["name"]: each for each in herd["nodes"]}
     if not nodes:
         yield "no node is fetching it"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mirror.admin.api.client import AgentError, NoAgentError, ask_agent
 from mirror.commands import complain
 from mirror.commands.tables import printable
-from mirror.local_api.client import AgentError, NoAgentError, ask_agent
-from mirror.oci import Digest, InvalidReferenceError, parse_image_name
+from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -7,11 +7,11 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import add_agent_option, ask_agent
 from mirror.commands.cluster_images import cluster_image_lines
 from mirror.commands.push_agent import declare, pushed_view
 from mirror.commands.tables import duration_text, printable, size_text, table_lines
-from mirror.local_api.client import add_agent_option, ask_agent
-from mirror.oci import Digest, parse_image_name
+from mirror.core.oci import Digest, parse_image_name
 
 if TYPE_CHECKING:
     import argparse

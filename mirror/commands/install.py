@@ -15,18 +15,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.commands import Commands, complain
 from mirror.commands.flags import add_setting
-from mirror.error_words import in_words
-from mirror.errors import without_credentials
-from mirror.settings.installed import SECRET_FILE, SETTINGS_FILE, STATE_DIRECTORY, client_url, url_of
-from mirror.settings.settings import AUTO, Settings, SettingsError, load
+from mirror.config.settings.installed import SECRET_FILE, SETTINGS_FILE, STATE_DIRECTORY, client_url, url_of
+from mirror.config.settings.settings import AUTO, Settings, load
+from mirror.core.error_text import in_words
+from mirror.core.errors import without_credentials
+from mirror.core.options import SettingsError
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Mapping, Sequence
 
-    from mirror.installation.detection import Machine
-    from mirror.installation.record import Record
-    from mirror.runtimes.atomic_files import Change
+    from mirror.config.installation.detection import Machine
+    from mirror.config.installation.record import Record
+    from mirror.config.runtimes.atomic_files import Change
 
 RECORD: Final = STATE_DIRECTORY / "installed.json"
 AGENTS_OWN: Final = tuple(STATE_DIRECTORY / f"epoch{end}" for end in ("", ".keys", ".met", ".registries"))
@@ -100,7 +101,7 @@ class Steps:
 
     def show(self, *changes: Change | None) -> bool:
         """Tell what became of some files; whether any is not as it was."""
-        from mirror.runtimes.atomic_files import Action
+        from mirror.config.runtimes.atomic_files import Action
 
         same = {Action.UNCHANGED, Action.SKIPPED, Action.LEFT, Action.FAILED}
         told = [change for change in changes if change is not None]
@@ -113,7 +114,7 @@ class Steps:
 
     def systemctl(self, *words: str) -> None:
         """Run systemctl. Raises `InstallError`."""
-        from mirror.installation.place import systemctl
+        from mirror.config.installation.host import systemctl
 
         command = f"systemctl {' '.join(words)}"
         print(f"{'would run' if self.dry_run else 'run'}: {command}")
@@ -122,7 +123,7 @@ class Steps:
 
 
 def _install(options: argparse.Namespace) -> int:
-    from mirror.runtimes.atomic_files import FileTextError, rehearsal
+    from mirror.config.runtimes.atomic_files import FileTextError, rehearsal
 
     steps = Steps(dry_run=options.dry_run)
     try:
@@ -137,10 +138,11 @@ def _install(options: argparse.Namespace) -> int:
 
 
 def _install_all(options: argparse.Namespace, steps: Steps) -> int:
-    from mirror.installation import detection, place, proxy
-    from mirror.installation.record import MODE, SECRET_MODE, Record
-    from mirror.installation.units import unit_texts
-    from mirror.settings.own_address import is_assigned, with_own_address
+    from mirror.config.installation import detection, proxy
+    from mirror.config.installation import host as place
+    from mirror.config.installation.record import MODE, SECRET_MODE, Record
+    from mirror.config.installation.units import unit_texts
+    from mirror.config.settings.own_address import is_assigned, with_own_address
 
     program, record = place.program(), Record(RECORD)
     systemd = place.has_systemd()
@@ -178,7 +180,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
             f"boot:\n\n  {program} serve --config {SETTINGS_FILE}\n\nThen run `skvaller doctor`."
         )
     if steps.dry_run and steps.changed:
-        from mirror.runtimes.atomic_files import Action, Change
+        from mirror.config.runtimes.atomic_files import Action, Change
 
         action = Action.CHANGED if RECORD.exists() else Action.CREATED
         steps.show(Change(RECORD, action, "tells `skvaller uninstall` what was created"))
@@ -213,8 +215,8 @@ def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
 
 def _named_registries(settings: Settings) -> dict[str, str]:
     """The registries of pushed images that the settings name. The agent is their only host."""
+    from mirror.config.runtimes.docker import is_registry
     from mirror.push.names import REGISTRY
-    from mirror.runtimes.docker import is_registry
 
     names = [REGISTRY, *filter(is_registry, settings.push_registries)] if settings.push else []
     return dict.fromkeys(names, url_of(settings.client_address, settings.client_port))
@@ -238,9 +240,9 @@ def _own_registries(settings: Settings) -> dict[str, str]:
 
 def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:
     """Refuse what would only be found out when half is done. Raises `InstallError`."""
-    from mirror.installation import place
-    from mirror.installation.record import Record
-    from mirror.runtimes.atomic_files import rehearsal
+    from mirror.config.installation import host as place
+    from mirror.config.installation.record import Record
+    from mirror.config.runtimes.atomic_files import rehearsal
 
     if trouble := place.trouble_with(program):
         raise InstallError(f"{trouble}. {place.OTHERS}")
@@ -256,7 +258,7 @@ def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) 
 
 def _other_places(settings: Settings) -> list[Path]:
     """The directories that the agent writes to, besides its own and the temporary ones that systemd makes for it."""
-    from mirror.installation.place import TEMPORARY
+    from mirror.config.installation.host import TEMPORARY
 
     state = [settings.epoch_file.parent] if settings.epoch_file else []
     named = {settings.layout_dir, settings.spool_dir, settings.push_dir, *state}
@@ -273,9 +275,9 @@ def _settings_text(options: argparse.Namespace, machine: Machine, record: Record
 
     Raises `SettingsError`, `FileTextError` or `InstallError`.
     """
-    from mirror.installation.detection import with_detected
-    from mirror.installation.settings_text import HEAD, settings_in, toml_value, with_settings
-    from mirror.runtimes.atomic_files import read
+    from mirror.config.installation.detection import with_detected
+    from mirror.config.installation.settings_text import HEAD, settings_in, toml_value, with_settings
+    from mirror.config.runtimes.atomic_files import read
 
     defaults = {each.name: None if each.default is MISSING else each.default for each in fields(Settings)}
     flags = {name: getattr(options, name) for name in defaults if name in options and name != "secret_file"}
@@ -302,7 +304,7 @@ def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, r
     import secrets
 
     from gossip import ClusterSecret, ConfigError
-    from mirror.installation.record import SECRET_MODE
+    from mirror.config.installation.record import SECRET_MODE
 
     file, given = settings.secret_file, options.secret_file
     if file is None:
@@ -357,10 +359,10 @@ def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool) ->
 
 def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record: Record, *, reload: bool) -> None:
     from mirror.commands.configure import configure_docker
-    from mirror.installation.daemon_json import add_mirror, added_mirror
-    from mirror.oci import DOCKER_HUB
-    from mirror.runtimes.atomic_files import Action, Change
-    from mirror.runtimes.containerd import Mode
+    from mirror.config.installation.daemon_json import add_mirror, added_mirror
+    from mirror.config.runtimes.atomic_files import Action, Change
+    from mirror.config.runtimes.containerd import Mode
+    from mirror.core.oci import DOCKER_HUB
 
     engine, config = machine.docker, machine.docker_config
     assert engine is not None
@@ -380,8 +382,8 @@ def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record
 
 
 def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
-    from mirror.installation.daemon_json import added_mirror, remove_mirror
-    from mirror.runtimes.docker_config import dockerd_arguments
+    from mirror.config.installation.daemon_json import added_mirror, remove_mirror
+    from mirror.config.runtimes.docker_config import dockerd_arguments
 
     mirror = added_mirror(record)
     if mirror and dockerd_arguments() is not None:
@@ -395,8 +397,8 @@ def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
 
 def _reload_docker(steps: Steps, is_loaded: Callable[[Sequence[str]], bool], *, reload: bool) -> None:
     """Have Docker read daemon.json, if that is allowed, and wait until its mirrors show that it did."""
-    from mirror.errors import UnavailableError
-    from mirror.runtimes.docker_engine import Docker
+    from mirror.config.runtimes.docker_engine import Docker
+    from mirror.core.errors import UnavailableError
 
     if not reload:
         print("Docker must reload daemon.json: run `systemctl reload docker`, or use --reload-docker.")
@@ -416,8 +418,8 @@ def _start(
     program: Path, settings: Settings, units: Mapping[str, str], steps: Steps, record: Record, *, changed: bool
 ) -> None:
     """Write the units, and have the agent run as the program and the files are now."""
-    from mirror.installation.place import started_at
-    from mirror.installation.units import HOSTS, SERVICE
+    from mirror.config.installation.host import started_at
+    from mirror.config.installation.units import HOSTS, SERVICE
 
     for directory in _other_places(settings):
         if not steps.dry_run:
@@ -434,7 +436,7 @@ def _start(
 
 def _ask(url: str, within_s: float, ready: Callable[[dict[str, Any]], bool] = bool) -> dict[str, Any] | None:
     """What the agent at `url` says of itself once it is `ready`, or when time is up; None when there is no answer."""
-    from mirror.local_api.client import AgentError, ask_agent
+    from mirror.admin.api.client import AgentError, ask_agent
 
     deadline = time.monotonic() + within_s
     while True:
@@ -456,7 +458,7 @@ def _examine(settings: Settings, steps: Steps) -> None:
 
 
 def _uninstall(options: argparse.Namespace) -> int:
-    from mirror.runtimes.atomic_files import FileTextError, rehearsal
+    from mirror.config.runtimes.atomic_files import FileTextError, rehearsal
 
     steps = Steps(dry_run=options.dry_run)
     try:
@@ -473,11 +475,11 @@ def _uninstall(options: argparse.Namespace) -> int:
 
 def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     from mirror.commands.configure import lead_away
-    from mirror.installation.daemon_json import added_mirror
-    from mirror.installation.place import has_systemd, program
-    from mirror.installation.record import Record
-    from mirror.installation.units import HOSTS, SERVICE
-    from mirror.runtimes.atomic_files import Action, Change
+    from mirror.config.installation.daemon_json import added_mirror
+    from mirror.config.installation.host import has_systemd, program
+    from mirror.config.installation.record import Record
+    from mirror.config.installation.units import HOSTS, SERVICE
+    from mirror.config.runtimes.atomic_files import Action, Change
 
     if not RECORD.exists():
         print("nothing here was installed by `skvaller install`; `skvaller cleanup` undoes `skvaller configure`")

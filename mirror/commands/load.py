@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.push_agent import add_token_option, cluster_name, declare, platforms_text, push_client, pushed_view
 from mirror.commands.tables import count_text, duration_text, printable, size_text
-from mirror.disk import DiskGuard
-from mirror.local_api.client import AgentError, add_agent_option, ask_agent
-from mirror.oci import Digest, InvalidReferenceError, Kind, Tag, image_name, parse_image_name
-from mirror.settings import installed
-from mirror.settings.options import read_free_min
+from mirror.config.settings import installed
+from mirror.core.disk import DiskGuard
+from mirror.core.oci import Digest, InvalidReferenceError, Kind, Tag, image_name, parse_image_name
+from mirror.core.options import read_free_min
 
 if TYPE_CHECKING:
     import argparse
@@ -273,7 +273,7 @@ def _changes(image: Image, loaded: Loaded, earlier: Mapping[str, Any], now: floa
 
 
 def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
-    from mirror.content.platforms import preference
+    from mirror.core.content.platforms import preference
 
     if loaded.unattested:
         yield (
@@ -299,7 +299,7 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
 def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
     from mirror.commands import prefetch
     from mirror.commands.parser import Parser
-    from mirror.prefetch.wish import WISHES_MAX
+    from mirror.prefetch.jobs import WISHES_MAX
 
     parser: argparse.ArgumentParser = Parser()
     prefetch.add(parser.add_subparsers())

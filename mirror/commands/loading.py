@@ -9,7 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec, module_from_spec
 from typing import TYPE_CHECKING
 
-from mirror import released
+from mirror.compat import released
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

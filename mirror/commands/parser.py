@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from mirror.commands.overview import EXAMPLES, command_list
-from mirror.settings.spelling import question
+from mirror.config.settings.spelling import question
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

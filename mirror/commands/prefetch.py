@@ -9,11 +9,11 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, NoAgentError, add_agent_option, ask_agent, control_agent
 from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
 from mirror.commands.secret_option import add_secret_option, environment_token, make_proof
 from mirror.commands.tables import printable, size_text, table_lines
-from mirror.local_api.client import AgentError, NoAgentError, add_agent_option, ask_agent, control_agent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -88,7 +88,7 @@ def _query(options: argparse.Namespace) -> dict[str, str]:
 
 def _proof(options: argparse.Namespace) -> Callable[[str, str], Mapping[str, str]]:
     """Sends both credentials, because only the agent knows whether the push token covers these images."""
-    from mirror.local_api.proof import TOKEN_HEADER
+    from mirror.admin.api.command_auth import TOKEN_HEADER
 
     prove, token = make_proof(options.agent, options.secret_file), "" if options.secret_file else environment_token()
     headers = {TOKEN_HEADER: token} if token else {}

@@ -6,11 +6,11 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.secret_option import TOKEN_VARIABLE, add_secret_option, environment_token, find_secret
 from mirror.commands.tables import printable
-from mirror.local_api.client import AgentError, ask_agent
-from mirror.oci import DOCKER_HUB, InvalidReferenceError, Repository, parse_image_name
+from mirror.core.oci import DOCKER_HUB, InvalidReferenceError, Repository, parse_image_name
 
 if TYPE_CHECKING:
     import argparse

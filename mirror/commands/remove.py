@@ -8,6 +8,7 @@ import sys
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, add_agent_option
 from mirror.commands.push_agent import (
     IMAGE_HELP,
     add_token_option,
@@ -18,9 +19,8 @@ from mirror.commands.push_agent import (
     pushed_view,
 )
 from mirror.commands.tables import count_text, printable
-from mirror.local_api.client import AgentError, add_agent_option
-from mirror.oci import DOCKER_HUB, Digest, is_registry, parse_image_name
-from mirror.settings.options import DURATION, read_duration
+from mirror.core.oci import DOCKER_HUB, Digest, is_registry, parse_image_name
+from mirror.core.options import DURATION, read_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -9,11 +9,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, add_agent_option
 from mirror.commands import Commands, complain
 from mirror.commands.push_agent import IMAGE_HELP, declare, listed_name, platforms_text, pushed_view
 from mirror.commands.remove import select_names
 from mirror.commands.tables import printable
-from mirror.local_api.client import AgentError, add_agent_option
 
 if TYPE_CHECKING:
     import argparse

@@ -22,7 +22,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from mirror.settings.schema import settings_schema
+    from mirror.config.settings.schema import settings_schema
 
     print(json.dumps(settings_schema(), indent=2))
     return 0

@@ -11,7 +11,7 @@ from mirror.commands import Commands, complain
 if TYPE_CHECKING:
     import argparse
 
-    from mirror.seeds.kubernetes import KubernetesApi
+    from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 TURN_S: Final = 2.0
 """How often the Kubernetes API is tried."""
@@ -35,7 +35,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _run(options: argparse.Namespace) -> int:
     import asyncio
 
-    from mirror.seeds.kubernetes import KubernetesApi
+    from mirror.p2p.discovery.kubernetes import KubernetesApi
 
     secret = asyncio.run(_until_done(KubernetesApi(os.environ), options.name, options.key))
     options.output.unlink(missing_ok=True)  # of a pod that was restarted
@@ -47,7 +47,7 @@ def _run(options: argparse.Namespace) -> int:
 async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
     import asyncio
 
-    from mirror.seeds.kubernetes import ApiError
+    from mirror.p2p.discovery.kubernetes import ApiError
 
     said = ""
     while True:
@@ -61,11 +61,11 @@ async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
 
 
 async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:
-    """The secret, as text; the same for all who ask. Raises `mirror.seeds.kubernetes.ApiError`."""
+    """The secret, as text; the same for all who ask. Raises `mirror.p2p.discovery.kubernetes.ApiError`."""
     import base64
     import secrets
 
-    from mirror.seeds.kubernetes import ConflictError
+    from mirror.p2p.discovery.kubernetes import ConflictError
 
     path = f"/api/v1/namespaces/{api.namespace}/secrets/{name}"
     while True:

@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from mirror.local_api.client import AgentError, ask_agent
-from mirror.settings import installed
+from mirror.admin.api.client import AgentError, ask_agent
+from mirror.config.settings import installed
 
 if TYPE_CHECKING:
     import argparse
@@ -64,7 +64,7 @@ def make_proof(agent: str, secret_file: Path | None) -> Callable[[str, str], Map
     if secret is None:
         return None
 
-    from mirror.local_api.proof import HEADER, CommandProof
+    from mirror.admin.api.command_auth import HEADER, CommandProof
 
     proof = CommandProof(secret)
     return lambda method, path: {HEADER: proof.make(ask_agent(agent, "node")["name"], method, path, time.time())}

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.commands import Commands, complain
 from mirror.commands.flags import add_setting
 from mirror.commands.loading import defer_libraries, quick_loading
-from mirror.settings.groups import grouped_settings
-from mirror.settings.registry_table import without_files
-from mirror.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable, unread
+from mirror.config.settings.groups import grouped_settings
+from mirror.config.settings.registry_table import without_files
+from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable, unread
 
 if TYPE_CHECKING:
     import argparse
@@ -82,9 +82,9 @@ def run(options: argparse.Namespace) -> int:
 
         from gossip import GossipError
         from mirror.app import run_agent
-        from mirror.observability.logs import configure_logs
-        from mirror.server.http_server import ListenError
-        from mirror.settings.secret_files import exposed_files
+        from mirror.config.settings.secret_files import exposed_files
+        from mirror.core.http_server.listener import ListenError
+        from mirror.core.observability.logs import configure_logs
 
     little_cpu = time.monotonic() - began > LOADING_S_MAX
     configure_logs(settings.log_level, settings.log_format)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
-from mirror.error_words import in_words
-from mirror.settings.options import read_duration
+from mirror.core.error_text import in_words
+from mirror.core.options import read_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

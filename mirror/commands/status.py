@@ -25,7 +25,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def status_lines(status: dict[str, Any]) -> Iterator[str]:
-    """A status (`mirror.local_api.views.Views.status`) in lines for people."""
+    """A status (`mirror.admin.api.views.Views.status`) in lines for people."""
     zone = f" in zone {status['zone']}" if status["zone"] else ""
     yield f"{status['name']}{zone}, cluster {status['cluster']}, version {status['version']}"
     runtime = {True: ", which answers", False: ", WHICH DOES NOT ANSWER", None: ""}[status["runtime_answers"]]

@@ -7,12 +7,12 @@ import time
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.prefetch import node_rows
 from mirror.commands.status import status_lines
 from mirror.commands.tables import printable, size_text
 from mirror.commands.transfers import transfer_lines
-from mirror.local_api.client import AgentError, add_agent_option, ask_agent
 
 if TYPE_CHECKING:
     import argparse

@@ -26,7 +26,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
-    """Transfers (`mirror.local_api.views.Views.transfers`) in lines for people."""
+    """Transfers (`mirror.admin.api.views.Views.transfers`) in lines for people."""
     answers, fetching = transfers["answers"], transfers["fetching"]
     if not answers and not fetching:
         yield "no transfers"

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Awaitable, Callable
 
-    from mirror.seeds.kubernetes import KubernetesApi
+    from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 TURN_S: Final = 2.0
 """How often the agent and the Kubernetes API are tried."""
@@ -48,7 +48,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _run(options: argparse.Namespace) -> int:
     import asyncio
 
-    from mirror.seeds.kubernetes import KubernetesApi
+    from mirror.p2p.discovery.kubernetes import KubernetesApi
 
     api = KubernetesApi(os.environ)
     is_ready = partial(_is_warm if options.prefetched else _answers, options.mirror)
@@ -58,7 +58,7 @@ def _run(options: argparse.Namespace) -> int:
 async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Callable[[], Awaitable[bool]]) -> int:
     import asyncio
 
-    from mirror.seeds.kubernetes import ApiError
+    from mirror.p2p.discovery.kubernetes import ApiError
 
     said = ""
     while True:
@@ -91,7 +91,7 @@ async def _get(url: str) -> tuple[int, bytes]:
     """The status and body of an answer; 0 without one."""
     import aiohttp
 
-    from mirror.content.aiohttp_response import CLIENT_ERRORS
+    from mirror.core.content.aiohttp_response import CLIENT_ERRORS
 
     try:
         timeout = aiohttp.ClientTimeout(total=TURN_S)
@@ -102,7 +102,9 @@ async def _get(url: str) -> tuple[int, bytes]:
 
 
 async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
-    """Remove the taints with that key; tells whether there was one. Raises `mirror.seeds.kubernetes.ApiError`."""
+    """Remove the taints with that key; tells whether there was one. Raises
+    `mirror.p2p.discovery.kubernetes.ApiError`.
+    """
     path = f"/api/v1/nodes/{node}"
     document = await api.call("GET", path)
     taints: list[dict[str, Any]] = document.get("spec", {}).get("taints") or []

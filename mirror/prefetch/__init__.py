@@ -1,5 +1,7 @@
-"""Has this node's runtime fetch images before a pod needs them.
+"""Fetches images onto this node before a pod needs them.
 
-Who wants an image on this node says so to `wish.Wishes`. One `worker.Worker` fulfils them, one at a time, and gives way
-to pods.
+A command, a configured list, a new node and a detected rollout all create prefetch jobs (`jobs`). One worker runs them
+one at a time, and pauses while pods pull.
+
+Read `jobs.py` first, and then `worker.py`.
 """

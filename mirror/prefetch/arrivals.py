@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from mirror.content.image_objects import image_objects
+from mirror.core.content.image_objects import image_objects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
-    from mirror.content.source import Source
-    from mirror.observability.journal import Entry
-    from mirror.oci import Digest, Reference, Repository
+    from mirror.core.content.source import Source
+    from mirror.core.observability.journal import Entry
+    from mirror.core.oci import Digest, Reference, Repository
 
 
 class Arrived(NamedTuple):

@@ -1,6 +1,6 @@
 """What an agent fetches unasked: what a new node or a rollout will need, and images with too few copies.
 
-The decisions are in `mirror.prefetch.joining` and `mirror.prefetch.copies`. Here the cluster is looked at, and what is
+The decisions are in `mirror.prefetch.new_node` and `mirror.prefetch.copies`. Here the cluster is looked at, and what is
 decided becomes a prefetch job. `mirror.prefetch.following` does the same for rollouts.
 """
 
@@ -12,29 +12,29 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import UseWord
-from mirror.cluster.uses import PLATFORM
-from mirror.errors import NotFoundError
-from mirror.oci import parse_image_name
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import parse_image_name
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.keys import UseWord
 from mirror.prefetch.copies import Copies
 from mirror.prefetch.following import Following
-from mirror.prefetch.joining import NEW_S, Hearing, alike, most_used, usual_digests
-from mirror.prefetch.vetting import Vetting
-from mirror.prefetch.wish import Source, State, Wish
-from mirror.ticks import to_tick
+from mirror.prefetch.jobs import Source, State, Wish
+from mirror.prefetch.new_node import NEW_S, Hearing, alike, most_used, usual_digests
+from mirror.prefetch.update_checks import Vetting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
     from typing import NoReturn
 
     from gossip import Node
-    from mirror.cluster.keys import Use
-    from mirror.cluster.uses import ClusterUses
-    from mirror.oci import Digest
+    from mirror.config.settings.settings import Settings
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.images_in_use import ClusterUses
+    from mirror.p2p.cluster.keys import Use
+    from mirror.prefetch.jobs import Wishes
     from mirror.prefetch.layers import Layers
     from mirror.prefetch.public import PublicImages
-    from mirror.prefetch.wish import Wishes
-    from mirror.settings.settings import Settings
 
 log = logging.getLogger(__name__)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from mirror.prefetch.wish import Source, Wish
-from mirror.ticks import to_tick
+from mirror.core.ticks import to_tick
+from mirror.prefetch.jobs import Source, Wish
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from mirror.prefetch.wish import Wishes
+    from mirror.prefetch.jobs import Wishes
 
 START_S: Final = 10.0
 """How long an agent that starts waits: on plain machines the runtime is led to it only now, and would get all images

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from mirror.content.manifest import descriptors
-from mirror.oci import MANIFEST_BYTES_MAX, Descriptor, check_json_size
+from mirror.core.content.manifest import descriptors
+from mirror.core.oci import MANIFEST_BYTES_MAX, Descriptor, check_json_size
 from mirror.prefetch.job_control import JobControl
 from mirror.stores.containerd.client import NewContent
 from mirror.stores.containerd.names import SOURCE_LABEL
@@ -28,8 +28,8 @@ from mirror.stores.containerd.unpacking import Layer
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Collection
 
-    from mirror.content.manifest import Described
-    from mirror.oci import Digest, Reference
+    from mirror.core.content.manifest import Described
+    from mirror.core.oci import Digest, Reference
     from mirror.prefetch.layer_unpacking import LayerUnpacking
     from mirror.prefetch.own_client import Manifest, OwnConnection
     from mirror.stores.containerd.client import Containerd
@@ -88,8 +88,8 @@ async def put_layers(
     `snapshotters` are those that will unpack it, by default all that are installed. If one of them may do without whole
     layers, nothing is fetched and the result is None.
 
-    Raises `mirror.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for a manifest
-    that makes no sense.
+    Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for a
+    manifest that makes no sense.
     """
     # Where containerd deletes layers that it has unpacked, it does not fetch them again for another image.
     skipped = max if snapshotters is None else min

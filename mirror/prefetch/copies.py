@@ -1,8 +1,8 @@
 """When this node is to fetch an image so that enough nodes have it.
 
 Each node decides alone, by what all know. Of those that can take a copy the ones come first whose zone has the fewest,
-and among them those that the rendezvous hash puts first (`mirror.cluster.roster`). As many as are lacking fetch it.
-When that does not help for `TURN_S`, so many more do: the first ones may have a full disk.
+and among them those that the rendezvous hash puts first (`mirror.p2p.cluster.rendezvous`). As many as are lacking fetch
+it. When that does not help for `TURN_S`, so many more do: the first ones may have a full disk.
 
 Nothing is ever deleted. Two halves of a cluster that do not hear each other both make copies; that does no harm.
 
@@ -15,17 +15,17 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.index import JOBS
-from mirror.cluster.keys import UseWord, content_key
-from mirror.cluster.roster import Place, by_weight
-from mirror.cluster.uses import MEMBERS_MAX, PLATFORM
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, PLATFORM
+from mirror.p2p.cluster.index import JOBS
+from mirror.p2p.cluster.keys import UseWord, content_key
+from mirror.p2p.cluster.rendezvous import Place, by_weight
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Iterable, Mapping
 
     from gossip import Member, Node
-    from mirror.cluster.uses import ClusterUses
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.images_in_use import ClusterUses
 
 MANY: Final = 64
 """An image of which so many nodes have each part has enough copies."""

@@ -20,11 +20,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.error_words import in_words
-from mirror.oci import DOCKER_HUB
+from mirror.core.error_text import in_words
+from mirror.core.oci import DOCKER_HUB
 
 if TYPE_CHECKING:
-    from mirror.oci import Repository
+    from mirror.core.oci import Repository
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 _HUBS: Final = frozenset({"index.docker.io", "registry-1.docker.io"})

@@ -17,13 +17,13 @@ import re
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.updates import Update
-from mirror.oci import Digest, parse_image_name
+from mirror.core.oci import Digest, parse_image_name
+from mirror.p2p.cluster.image_updates import Update
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mirror.cluster.keys import Use
+    from mirror.p2p.cluster.keys import Use
 
 REPLACED_S: Final = 600.0
 """The longest time between one image going and the other coming. It includes the pull."""

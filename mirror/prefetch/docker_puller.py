@@ -7,13 +7,13 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import Use
-from mirror.errors import UnavailableError, without_credentials
-from mirror.oci import Digest, InvalidReferenceError, image_name, parse_image_name
+from mirror.config.runtimes.docker_config import dockerd_arguments
+from mirror.config.runtimes.docker_engine import SOCKET, Docker, DockerError
+from mirror.core.errors import UnavailableError, without_credentials
+from mirror.core.oci import Digest, InvalidReferenceError, image_name, parse_image_name
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.keys import Use
 from mirror.prefetch.pullers import PullFailedError
-from mirror.runtimes.docker_config import dockerd_arguments
-from mirror.runtimes.docker_engine import SOCKET, Docker, DockerError
-from mirror.ticks import to_tick
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable

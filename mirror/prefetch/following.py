@@ -1,7 +1,7 @@
 """Follows rollouts: when other nodes move to a new image, this node stages it before its own pod is replaced.
 
-The decisions are in `mirror.prefetch.detection` and `mirror.prefetch.guesses`. Here they meet the cluster, the settings
-and the worker's queue.
+The decisions are in `mirror.prefetch.detection` and `mirror.prefetch.predictions`. Here they meet the cluster, the
+settings and the worker's queue.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ import time
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import Use, content_key
-from mirror.cluster.updates import ClusterUpdates
-from mirror.errors import NotFoundError
-from mirror.oci import Digest, Kind, parse_image_name
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Kind, parse_image_name
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.image_updates import ClusterUpdates
+from mirror.p2p.cluster.keys import Use, content_key
 from mirror.prefetch.detection import Detector
-from mirror.prefetch.guesses import Guesses, Outcome
+from mirror.prefetch.jobs import Source, State, Wish
 from mirror.prefetch.leaders import Download
-from mirror.prefetch.wish import Source, State, Wish
-from mirror.ticks import to_tick
+from mirror.prefetch.predictions import Guesses, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from typing import NoReturn
 
     from gossip import Node
-    from mirror.cluster.updates import Update
-    from mirror.cluster.uses import ClusterUses
-    from mirror.content.source import Request
-    from mirror.oci import Reference, Repository
-    from mirror.prefetch.guesses import Guess
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Reference, Repository
+    from mirror.p2p.cluster.image_updates import Update
+    from mirror.p2p.cluster.images_in_use import ClusterUses
+    from mirror.prefetch.jobs import Wishes
     from mirror.prefetch.leaders import Leaders
-    from mirror.prefetch.vetting import Vetting
-    from mirror.prefetch.wish import Wishes
+    from mirror.prefetch.predictions import Guess
+    from mirror.prefetch.update_checks import Vetting
 
 LOOK_S: Final = 0.5
 """How soon an announced update is noticed."""

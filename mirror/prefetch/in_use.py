@@ -15,10 +15,10 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import Use
-from mirror.content.threads import in_thread_or_here
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, InvalidReferenceError, image_name
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, InvalidReferenceError, image_name
+from mirror.core.threads import in_thread_or_here
+from mirror.p2p.cluster.keys import Use
 from mirror.stores.containerd.connection import connect
 
 if TYPE_CHECKING:

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import UnavailableError
+from mirror.core.errors import UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
     from typing import NoReturn
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.prefetch.job_control import JobControl
     from mirror.stores.containerd.unpacking import Layer, Unpacker
 

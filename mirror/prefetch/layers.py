@@ -7,14 +7,14 @@ from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.image_objects import read_manifest, walk_to_image
-from mirror.errors import SourceError
+from mirror.core.content.image_objects import read_manifest, walk_to_image
+from mirror.core.errors import SourceError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mirror.content.source import Source
-    from mirror.oci import Digest, Repository
+    from mirror.core.content.source import Source
+    from mirror.core.oci import Digest, Repository
 
 IMAGES_MAX: Final = 1024
 ANSWER_S_MAX: Final = 20.0

@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mirror.content.image_objects import image_objects
-from mirror.content.manifest import descriptors
-from mirror.content.source import Request
-from mirror.errors import SourceError
-from mirror.oci import Kind, parse_image_name
+from mirror.core.content.image_objects import image_objects
+from mirror.core.content.manifest import descriptors
+from mirror.core.content.source import Request
+from mirror.core.errors import SourceError
+from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch.pullers import PullFailedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
     from pathlib import Path
 
-    from mirror.content.source import Source
-    from mirror.oci import Digest, Reference, Repository
+    from mirror.core.content.source import Source
+    from mirror.core.oci import Digest, Reference, Repository
     from mirror.prefetch.credentials import Login
     from mirror.prefetch.own_client import OwnClient
 

@@ -1,4 +1,4 @@
-"""Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.herd`).
+"""Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
 A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator who
 leads, and then the leader whether bytes arrive. From then on its own claim is answered with "follow".
@@ -9,14 +9,14 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import object_name
+from mirror.p2p.cluster.keys import object_name
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from mirror.cluster.roster import Roster
-    from mirror.herd.messages import Part
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.rendezvous import Roster
+    from mirror.p2p.coordination.messages import Part
 
 BLOBS_PER_SPOOL: Final = 4
 """A blob that the leader spools is read in flight only if so many of its size fit: runtimes pull three at a time."""
@@ -30,7 +30,7 @@ class Download(Enum):
     SHARED = auto()
     """Its bytes arrive, and other nodes can read them."""
     TOO_LARGE = auto()
-    """The leader may drop its first bytes (`mirror.transfers.spool_window`). A late reader would need the registry,
+    """The leader may drop its first bytes (`mirror.p2p.transfers.spool_window`). A late reader would need the registry,
     and a slow one would delay the leader's pod."""
 
 

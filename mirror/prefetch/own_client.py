@@ -10,24 +10,24 @@ from contextlib import aclosing, asynccontextmanager, closing
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlencode
 
-from mirror.content.http_response import OPENED, read_descriptor, reason
-from mirror.content.image_objects import walk_to_image
-from mirror.content.source import Request, read_all, read_chunks
-from mirror.errors import UnavailableError
-from mirror.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind
+from mirror.core.content.http_response import OPENED, read_descriptor, reason
+from mirror.core.content.image_objects import walk_to_image
+from mirror.core.content.source import Request, read_all, read_chunks
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind
 from mirror.prefetch.pods import OWN_CLIENT
 from mirror.prefetch.pullers import PullFailedError
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.client import Client
+from mirror.upstream.error_responses import REDIRECTED_HEADER
 from mirror.upstream.proxies import Proxies
-from mirror.upstream.refusals import REDIRECTED_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
-    from mirror.http1.response import Response
-    from mirror.oci import Digest, Reference, Repository
+    from mirror.core.http_client.response import Response
+    from mirror.core.oci import Digest, Reference, Repository
     from mirror.prefetch.credentials import Login
 
 SILENCE_S_MAX: Final = 30.0

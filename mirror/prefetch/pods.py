@@ -20,24 +20,24 @@ import asyncio
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.observability.repeats import OWN_CLIENT as OWN_CLIENT  # noqa: PLC0414 (a released name)
-from mirror.oci import Kind
+from mirror.core.observability.repeats import OWN_CLIENT as OWN_CLIENT  # noqa: PLC0414 (a released name)
+from mirror.core.oci import Kind
+from mirror.p2p.transfers.early import RUNTIMES
 from mirror.prefetch.job_control import JobControl
-from mirror.transfers.early import RUNTIMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from mirror.content.source import Content, Request, Source
-    from mirror.content.trace import Observer, ResponseRecord, Step
-    from mirror.oci import Descriptor, Digest, Reference, Repository
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.content.trace import Observer, ResponseRecord, Step
+    from mirror.core.oci import Descriptor, Digest, Reference, Repository
 
 QUIET_S: Final = 10.0
 """So long after the last sign of a pull prefetching goes on. Less interrupts it more often during one."""
 RESUME_S: Final = 1.0
 """The same for a job that loses nothing when it is interrupted. It uses the gaps between the pulls of a busy node."""
 HOLD_S_MAX: Final = 20.0
-"""How long a pod's request may take if it is held. It is less than `mirror.registry.endpoints.ANSWER_S_MAX`."""
+"""How long a pod's request may take if it is held. It is less than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`."""
 
 
 class PodPulls:

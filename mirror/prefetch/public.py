@@ -9,16 +9,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mirror.content.source import Request
-from mirror.errors import NotFoundError, RefusedError
-from mirror.oci import ACCEPT, Kind
+from mirror.core.content.source import Request
+from mirror.core.errors import NotFoundError, RefusedError
+from mirror.core.oci import ACCEPT, Kind
 from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mirror.access.policy import Policy
-    from mirror.oci import Reference, Repository
+    from mirror.core.oci import Reference, Repository
+    from mirror.pull.policy import Policy
     from mirror.upstream.endpoints import Endpoint
     from mirror.upstream.source import Attesting
 
@@ -42,7 +42,7 @@ class PublicImages:
             raise NotFoundError(f"{repository} is not mirrored")
 
     async def check(self, repository: Repository, reference: Reference) -> None:
-        """Return if anyone may have it. Raises `mirror.errors.SourceError`."""
+        """Return if anyone may have it. Raises `mirror.core.errors.SourceError`."""
         self.check_rules(repository, reference)
         endpoint = self._endpoint(repository.registry)
         if endpoint.headers or endpoint.client_certificates:  # it serves the agent what others do not get
@@ -52,7 +52,9 @@ class PublicImages:
     async def check_exists(
         self, repository: Repository, reference: Reference, authorization: str | None = None
     ) -> None:
-        """Return if the registry serves an image to a client with this header. Raises `mirror.errors.SourceError`."""
+        """Return if the registry serves an image to a client with this header. Raises
+        `mirror.core.errors.SourceError`.
+        """
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT, authorization=authorization)
         try:
             await self._registries.authorize(request)

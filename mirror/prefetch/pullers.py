@@ -16,7 +16,7 @@ class PullFailedError(Exception):
 
 
 class Puller(Protocol):
-    """Fetches images, one at a time. All of it raises `mirror.errors.UnavailableError` while it cannot work."""
+    """Fetches images, one at a time. All of it raises `mirror.core.errors.UnavailableError` while it cannot work."""
 
     @property
     def disk_factor(self) -> float:

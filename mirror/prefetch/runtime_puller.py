@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from mirror.content.threads import in_thread
-from mirror.errors import SourceError, UnavailableError, without_credentials
-from mirror.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
+from mirror.core.errors import SourceError, UnavailableError, without_credentials
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
+from mirror.core.threads import in_thread
 from mirror.prefetch.containerd_layers import WHOLE, put_layers
+from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
 from mirror.prefetch.layer_unpacking import LayerUnpacking
 from mirror.prefetch.pullers import PullFailedError
-from mirror.prefetch.room import percent_used
 from mirror.stores.containerd import cri, unpacking
 from mirror.stores.containerd.client import EXPIRES_LABEL, connect
 from mirror.stores.containerd.runtime import NoCriError

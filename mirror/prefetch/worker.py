@@ -25,26 +25,26 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
-from mirror.content.threads import in_thread
-from mirror.disk import Disk, DiskGuard, NoSpaceError
-from mirror.errors import SourceError, UnavailableError
-from mirror.oci import Digest, parse_image_name
+from mirror.core.disk import Disk, DiskGuard, NoSpaceError
+from mirror.core.errors import SourceError, UnavailableError
+from mirror.core.oci import Digest, parse_image_name
+from mirror.core.threads import in_thread
 from mirror.prefetch.credentials import find_login
+from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl, Resumable
+from mirror.prefetch.jobs import Source
 from mirror.prefetch.pullers import PullFailedError
-from mirror.prefetch.room import percent_used
-from mirror.prefetch.wish import Source
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
     from pathlib import Path
     from typing import NoReturn
 
-    from mirror.oci import Reference, Repository
+    from mirror.core.oci import Reference, Repository
     from mirror.prefetch.arrivals import Arrivals, Arrived
+    from mirror.prefetch.jobs import Status, Wishes
     from mirror.prefetch.pods import PodPulls
     from mirror.prefetch.pullers import Puller, Stager
-    from mirror.prefetch.wish import Status, Wishes
 
 START_S: Final = 20.0
 """When an agent without wishes looks whether an earlier one left something. By then the configured images are wished
@@ -111,11 +111,11 @@ class Limits(Protocol):
 class Surroundings:
     """What the worker looks at. `limits` are as they are now.
 
-    `check_public` raises `mirror.errors.SourceError` for an image that the registry does not give to anyone. Without
-    `mirroring` every node would go to the registry by itself. `end_unread` stops the agent from fetching objects of a
-    registry that nobody reads any more. Without `open_stager`, only images that can be pulled are fetched.
-    `check_rules` raises `mirror.errors.SourceError` for an image that must not even be staged. `is_pushed` says whether
-    an image's name is a pushed tag.
+    `check_public` raises `mirror.core.errors.SourceError` for an image that the registry does not give to anyone.
+    Without `mirroring` every node would go to the registry by itself. `end_unread` stops the agent from fetching
+    objects of a registry that nobody reads any more. Without `open_stager`, only images that can be pulled are fetched.
+    `check_rules` raises `mirror.core.errors.SourceError` for an image that must not even be staged. `is_pushed` says
+    whether an image's name is a pushed tag.
     """
 
     pods: PodPulls

@@ -1,6 +1,6 @@
 """Images that are pushed to the cluster itself: `skvaller.internal`, a registry that only the agents answer for.
 
-An agent loads this package only with `push = true`.
+An agent loads this package only with `push = true`. Read `service.py` first.
 
     service       puts the parts together for `mirror.app`
     api, drain    the push half of the OCI distribution API, and the endpoint that empties this node

@@ -22,8 +22,9 @@ from urllib.parse import quote
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 
-from mirror.errors import CorruptError, NotFoundError, SourceError
-from mirror.oci import (
+from mirror.core.errors import CorruptError, NotFoundError, SourceError
+from mirror.core.http_server.request_limits import LARGE_BODY
+from mirror.core.oci import (
     MANIFEST_BYTES_MAX,
     Digest,
     InvalidDigestError,
@@ -38,14 +39,13 @@ from mirror.push.files import NoSpaceError
 from mirror.push.manifests import InvalidManifestError
 from mirror.push.names import REGISTRY, InUseError, with_library
 from mirror.push.token import ANONYMOUS, read_token
-from mirror.server.request_limits import LARGE_BODY
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from mirror.observability.metrics import Metrics
+    from mirror.core.observability.metrics import Metrics
     from mirror.push.directory import Directory
     from mirror.push.names import Names
     from mirror.push.source import Registries

@@ -13,8 +13,8 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.disk import Disk
-from mirror.oci import Kind
+from mirror.core.disk import Disk
+from mirror.core.oci import Kind
 from mirror.push.catalog import Usage
 from mirror.push.files import NoSpaceError, cannot_write
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Iterator
     from pathlib import Path
 
-    from mirror.disk import DiskGuard
-    from mirror.oci import Digest
+    from mirror.core.disk import DiskGuard
+    from mirror.core.oci import Digest
     from mirror.push.files import Files
 
 UPLOADED_S: Final = 3600.0

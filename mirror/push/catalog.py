@@ -9,7 +9,7 @@ highest version that the node knows for the name. So a push beats every push tha
 clocks say. Clocks only decide between the two sides of a partition.
 
 A node gossips *reports* about itself. Each is one key: `H` and the JSON array `[state, member, reason, record]`. All
-are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.cluster.keys`. A
+are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.p2p.cluster.keys`. A
 manifest has a second key, with `m`, once all that it lists is there.
 
 Agents of all releases compare whole records, so a record cannot get new fields. Further facts about an image are
@@ -27,11 +27,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
-from mirror.cluster.keys import PUSH_GROUP, content_key
-from mirror.oci import Digest, Kind, Repository, parse_reference
+from mirror.core.oci import Digest, Kind, Repository, parse_reference
+from mirror.p2p.cluster.keys import PUSH_GROUP, content_key
 
 if TYPE_CHECKING:
-    from mirror.oci import Reference
+    from mirror.core.oci import Reference
 
 NAME_CHARACTERS_MAX: Final = 300
 """Registry, repository and tag together. A report has to fit into a gossip key of 1,024 bytes."""

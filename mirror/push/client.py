@@ -10,7 +10,7 @@ from typing import IO, TYPE_CHECKING, Final
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
-from mirror.oci import ACCEPT, MANIFEST_BYTES_MAX, OCTET_STREAM, Digest, Kind, manifest_media_type
+from mirror.core.oci import ACCEPT, MANIFEST_BYTES_MAX, OCTET_STREAM, Digest, Kind, manifest_media_type
 from mirror.push.archives.limits import COPY_BYTES, CUT, ArchiveError
 from mirror.push.manifests import InvalidManifestError
 from mirror.push.variants import Variant, variants
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
-    from mirror.oci import Repository
+    from mirror.core.oci import Repository
     from mirror.push.archives import Blob
     from mirror.push.catalog import Name
 

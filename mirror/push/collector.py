@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mirror.errors import SourceError
+from mirror.core.errors import SourceError
 from mirror.push.catalog import Record, Report, State
 from mirror.push.expiry import Expiry, kept_record
 from mirror.push.files import NoSpaceError
@@ -22,7 +22,7 @@ from mirror.push.timing import Timing, monotonic
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Set
 
-    from mirror.oci import Digest, Repository
+    from mirror.core.oci import Digest, Repository
     from mirror.push.directory import Directory
     from mirror.push.placement import Placement
     from mirror.push.reports import Reports

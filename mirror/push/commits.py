@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.meaning import Fact, Origin
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, Tag
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Tag
+from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.push.catalog import Name, Record, Report, State
 from mirror.push.files import NoSpaceError
 from mirror.push.lifetimes import subject_of
@@ -18,7 +18,7 @@ from mirror.push.timing import Timing, monotonic
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 
-    from mirror.cluster.tags import ClusterTags
+    from mirror.p2p.cluster.tags import ClusterTags
     from mirror.push.directory import Directory
     from mirror.push.handover import Handover
     from mirror.push.reports import Reports

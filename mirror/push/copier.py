@@ -7,7 +7,7 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import SourceError
+from mirror.core.errors import SourceError
 from mirror.push.catalog import Name, Record, Report, State
 from mirror.push.expiry import clock_problem
 from mirror.push.files import NoSpaceError

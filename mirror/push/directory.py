@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from mirror.disk import DiskGuard
-from mirror.errors import NotFoundError
-from mirror.oci import Tag
+from mirror.core.disk import DiskGuard
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Tag
 from mirror.push.blobs import UPLOADED_S, Blobs
 from mirror.push.catalog import REPLACED_S
 from mirror.push.files import Contents, NoSpaceError, Stored
@@ -25,7 +25,7 @@ from mirror.push.upload import Upload
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
-    from mirror.oci import Digest, Kind
+    from mirror.core.oci import Digest, Kind
     from mirror.push.catalog import Name, Record, State, Usage
     from mirror.push.files import Files
 

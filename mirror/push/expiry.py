@@ -5,7 +5,8 @@
 - A replaced image that containers use gets a record under its digest, which is due at once. So the same rule ends it.
 - The dates in a record come from the node that got the push. The node that confirms it compares them with its clock.
 
-Uses are what `mirror.cluster.uses` gossips. They are matched by digest, because a pod can name an image in many ways.
+Uses are what `mirror.p2p.cluster.images_in_use` gossips. They are matched by digest, because a pod can name an image in
+many ways.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import USE_GROUP, Use
+from mirror.p2p.cluster.keys import USE_GROUP, Use
 from mirror.push.catalog import Name
 from mirror.push.placement import CONFIRMED_COPIES
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from gossip import Node
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.push.catalog import Record
 
 UNUSED_S: Final = 600

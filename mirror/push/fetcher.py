@@ -7,17 +7,17 @@ import logging
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.cluster.keys import content_key
-from mirror.content.source import Request, read_chunks
-from mirror.errors import CorruptError, NotFoundError, UnavailableError
-from mirror.oci import Digest, Kind, Repository
+from mirror.core.content.source import Request, read_chunks
+from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
+from mirror.p2p.cluster.keys import content_key
 from mirror.push.manifests import OBJECTS_MAX, InvalidManifestError, Manifest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from gossip import Node
-    from mirror.content.source import Source
+    from mirror.core.content.source import Source
     from mirror.push.catalog import Record
     from mirror.push.directory import Directory
     from mirror.push.reports import Reports

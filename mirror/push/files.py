@@ -28,11 +28,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import orjson
 
-from mirror import disk
-from mirror.content.threads import begin_in_thread
-from mirror.error_words import in_words
-from mirror.errors import SourceError
-from mirror.oci import Digest
+from mirror.core import disk
+from mirror.core.error_text import in_words
+from mirror.core.errors import SourceError
+from mirror.core.oci import Digest
+from mirror.core.threads import begin_in_thread
 from mirror.push.catalog import MARKS, Record, State
 from mirror.stores.blob_files import names_in
 

@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

@@ -9,14 +9,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from mirror.oci import Digest, Kind, Tag
+from mirror.core.oci import Digest, Kind, Tag
 from mirror.push.catalog import Name
 from mirror.push.client import RegistryError
 from mirror.push.manifests import Manifest
 from mirror.push.variants import Variant, index_of, kept_variants, lacking_attestations, platforms, subject_of_tag
 
 if TYPE_CHECKING:
-    from mirror.oci import Repository
+    from mirror.core.oci import Repository
     from mirror.push.archives import Image
     from mirror.push.client import RegistryClient
 

@@ -1,6 +1,6 @@
 """What a pushed manifest lists. Nothing here does I/O.
 
-`mirror.content.manifest` skips what it cannot read. This reader refuses it instead. containerd uses a blob that it
+`mirror.core.content.manifest` skips what it cannot read. This reader refuses it instead. containerd uses a blob that it
 already has without asking for it, so a manifest that lists a digest unnoticed could run a protected image. For the same
 reason field names have to be exact and unique: Go's JSON decoder ignores case.
 
@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import orjson
 
-from mirror.content.manifest import Described
-from mirror.oci import (
+from mirror.core.content.manifest import Described
+from mirror.core.oci import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
     OCI_INDEX,

@@ -7,8 +7,8 @@ import logging
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import NotFoundError, SourceError
-from mirror.oci import DOCKER_HUB, Digest, InvalidReferenceError, Kind, Repository, Tag
+from mirror.core.errors import NotFoundError, SourceError
+from mirror.core.oci import DOCKER_HUB, Digest, InvalidReferenceError, Kind, Repository, Tag
 from mirror.push.catalog import IMAGES_MAX, NAME_CHARACTERS_MAX, Name, Record, State
 from mirror.push.files import NoSpaceError
 from mirror.push.manifests import InvalidManifestError, Manifest

@@ -12,7 +12,7 @@ from mirror.push.variants import platforms, variants
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from mirror.oci import Digest, Kind
+    from mirror.core.oci import Digest, Kind
     from mirror.push.directory import Directory
     from mirror.push.reports import Reports
 

@@ -14,18 +14,18 @@ import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.source import Content, FileBody
-from mirror.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.error_words import in_words
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
+from mirror.core.content.source import Content, FileBody
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
+from mirror.core.error_text import in_words
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
 from mirror.stores.blob_files import open_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from mirror.content.source import Request
+    from mirror.core.content.source import Request
     from mirror.push.blobs import Blobs
     from mirror.push.files import Files
 

@@ -12,8 +12,8 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.threads import in_thread
-from mirror.oci import InvalidReferenceError, parse_registry
+from mirror.core.oci import InvalidReferenceError, parse_registry
+from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable

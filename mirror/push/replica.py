@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from gossip import Node
-    from mirror.cluster.tags import ClusterTags
-    from mirror.content.source import Source
+    from mirror.core.content.source import Source
+    from mirror.p2p.cluster.tags import ClusterTags
     from mirror.push.catalog import Catalog
     from mirror.push.directory import Directory
 

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from mirror.cluster.keys import DRAINED_KEY, PUSH_GROUP, fact_key, tag_group
-from mirror.cluster.meaning import Fact, Origin
-from mirror.cluster.uses import MEMBERS_MAX
-from mirror.oci import Kind, Tag
+from mirror.core.oci import Kind, Tag
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
+from mirror.p2p.cluster.keys import DRAINED_KEY, PUSH_GROUP, fact_key, tag_group
+from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.push.catalog import COLLECTS, KEEPS_USED, Catalog, Report, State, object_key
 from mirror.push.placement import Placement
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from gossip import Node
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.push.catalog import Name, Record, Usage
     from mirror.push.directory import Directory
 

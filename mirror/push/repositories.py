@@ -14,16 +14,16 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.source import FirstOf, Request, read_all
-from mirror.errors import NotFoundError, SourceError
-from mirror.oci import DOCKER_HUB, MANIFEST_BYTES_MAX, Digest, Kind, Repository
+from mirror.core.content.source import FirstOf, Request, read_all
+from mirror.core.errors import NotFoundError, SourceError
+from mirror.core.oci import DOCKER_HUB, MANIFEST_BYTES_MAX, Digest, Kind, Repository
 from mirror.push.catalog import Name, State
 from mirror.push.manifests import InvalidManifestError, Manifest
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from mirror.content.source import Source
+    from mirror.core.content.source import Source
     from mirror.push.catalog import Record
     from mirror.push.directory import Directory
     from mirror.push.reports import Reports

@@ -5,16 +5,16 @@ from __future__ import annotations
 import io
 from typing import TYPE_CHECKING, Any
 
-from mirror.content.image_objects import walk_all_images
-from mirror.content.platforms import best_first, platform_of
-from mirror.oci import Digest, Kind, Tag, parse_image_name
+from mirror.core.content.image_objects import walk_all_images
+from mirror.core.content.platforms import best_first, platform_of
+from mirror.core.oci import Digest, Kind, Tag, parse_image_name
 from mirror.push.manifests import Manifest
 from mirror.push.variants import subject_of_tag
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from mirror.oci import Repository
+    from mirror.core.oci import Repository
     from mirror.push.archives import ArchiveWriter
     from mirror.push.catalog import Name
     from mirror.push.client import RegistryClient

@@ -11,9 +11,12 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.cluster.uses import PLATFORM
-from mirror.errors import SourceError
-from mirror.oci import Repository, Tag, parse_image_name
+from mirror.config.settings.store_choice import LAYOUT
+from mirror.core.errors import SourceError
+from mirror.core.oci import Repository, Tag, parse_image_name
+from mirror.core.options import SettingsError
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.discovery.known_members import Met
 from mirror.push.api import PushApi
 from mirror.push.catalog import IMAGES_MAX, REPLACED_S, Name, Record, State, object_key
 from mirror.push.directory import Directory
@@ -25,21 +28,18 @@ from mirror.push.registries_file import keep_registries, registries_file
 from mirror.push.replica import Replica
 from mirror.push.source import ForClients, ForPeers, PushedImages, PushedOrUpstream, Registries
 from mirror.push.token import PushTokens
-from mirror.seeds.met import Met
-from mirror.settings.settings import SettingsError
-from mirror.settings.store_choice import LAYOUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from gossip import ClusterSecret, Node
-    from mirror.cluster.tags import ClusterTags
-    from mirror.content.listings import Lists
-    from mirror.content.source import Content, Request, Source
-    from mirror.disk import DiskGuard
-    from mirror.observability.metrics import Metrics
-    from mirror.oci import Descriptor, Digest, Kind
-    from mirror.settings.settings import Settings
+    from mirror.config.settings.settings import Settings
+    from mirror.core.content.listings import Lists
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.disk import DiskGuard
+    from mirror.core.observability.metrics import Metrics
+    from mirror.core.oci import Descriptor, Digest, Kind
+    from mirror.p2p.cluster.tags import ClusterTags
     from mirror.upstream.source import Upstream
 
 THREADS_MAX: Final = 8

@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from mirror.content.listings import Listing
-from mirror.content.source import FirstOf, Request
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import OCI_INDEX, Digest, InvalidDigestError, InvalidReferenceError, Kind, Repository, Tag
+from mirror.core.content.listings import Listing
+from mirror.core.content.source import FirstOf, Request
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import OCI_INDEX, Digest, InvalidDigestError, InvalidReferenceError, Kind, Repository, Tag
+from mirror.pull.oci_api.middleware import names_loopback
+from mirror.pull.oci_api.request import read_path, read_registry
 from mirror.push.catalog import Name, object_key
 from mirror.push.manifests import Manifest
 from mirror.push.names import REGISTRY, with_library
-from mirror.registry.middleware import names_loopback
-from mirror.registry.request import read_path, read_registry
 from mirror.upstream.source import Upstream
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from gossip import Node
-    from mirror.cluster.members import Holder, Index, Target
-    from mirror.content.listings import ListingRequest, Lists
-    from mirror.content.source import Content, Source
-    from mirror.oci import Descriptor
+    from mirror.core.content.listings import ListingRequest, Lists
+    from mirror.core.content.source import Content, Source
+    from mirror.core.oci import Descriptor
+    from mirror.p2p.cluster.members import Holder, Index, Target
     from mirror.push.replica import Replica
 
 

@@ -27,10 +27,10 @@ from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 
-from mirror.errors import Code, SourceError, error_body
-from mirror.oci import InvalidReferenceError, parse_registry
+from mirror.core.errors import Code, SourceError, error_body
+from mirror.core.oci import InvalidReferenceError, parse_registry
+from mirror.pull.oci_api.request import read_registry
 from mirror.push.token import PREFIX, has_token, without_token
-from mirror.registry.request import read_registry
 from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:

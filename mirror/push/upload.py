@@ -8,8 +8,8 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import CorruptError
-from mirror.oci import Digest
+from mirror.core.errors import CorruptError
+from mirror.core.oci import Digest
 from mirror.push.files import NoSpaceError
 
 if TYPE_CHECKING:

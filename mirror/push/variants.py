@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.content.image_objects import walk_all_images
-from mirror.content.platforms import platform_of
-from mirror.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, Digest, Kind, check_json_size
+from mirror.core.content.image_objects import walk_all_images
+from mirror.core.content.platforms import platform_of
+from mirror.core.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, Digest, Kind, check_json_size
 from mirror.push.manifests import Manifest
 
 if TYPE_CHECKING:

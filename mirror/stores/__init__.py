@@ -1,10 +1,10 @@
-"""Stores: where this node's own images live.
+"""This node's own images as a source.
 
-A store is a `Source` that also tells what comes and goes (`watch`), so that the cluster's index says exactly what
-this node can serve: complete, committed content only.
+A store is a `Source` that also reports what is added and removed (`watch`), so that the cluster's index lists exactly
+what this node can serve: complete, committed content. `containerd` reads what the node's containerd has, and stores
+nothing itself. `oci_layout` keeps what passes through the agent in an OCI image layout directory.
 
-`oci_layout` keeps an OCI image layout directory and what passes through it; `containerd` shows what a node's
-containerd has and keeps nothing itself.
+Read `Store` in this file first.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from mirror.content.source import Source
+from mirror.core.content.source import Source
 from mirror.stores.notes import Notebook
 
 if TYPE_CHECKING:
     import socket
     from collections.abc import AsyncGenerator, Mapping, Sequence
 
-    from mirror.content.source import Request
-    from mirror.oci import Digest, Repository, Tag
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Digest, Repository, Tag
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,9 +83,9 @@ class Ingest(Protocol):
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
         """Add what has come on a non-blocking connection, at most `wanted` bytes; how many, 0 at the stream's end.
 
-        Raises `BlockingIOError` when nothing has come, `mirror.content.socket_to_file.NoRoomError` when nothing more
-        will be written, and `OSError` when the connection failed. Nobody else may use the connection meanwhile, nor
-        close it.
+        Raises `BlockingIOError` when nothing has come, `mirror.core.content.socket_to_file.NoRoomError` when nothing
+        more will be written, and `OSError` when the connection failed. Nobody else may use the connection meanwhile,
+        nor close it.
         """
         ...
 

@@ -9,8 +9,8 @@ import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from mirror.content.threads import begin_in_thread
-from mirror.oci import Digest, InvalidReferenceError
+from mirror.core.oci import Digest, InvalidReferenceError
+from mirror.core.threads import begin_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from mirror.content.image_objects import Step, walk_all_images
-from mirror.content.manifest import Described, descriptors
-from mirror.content.platforms import best_first, platform_of
-from mirror.oci import MANIFEST_BYTES_MAX, check_json_size
+from mirror.core.content.image_objects import Step, walk_all_images
+from mirror.core.content.manifest import Described, descriptors
+from mirror.core.content.platforms import best_first, platform_of
+from mirror.core.oci import MANIFEST_BYTES_MAX, check_json_size
 from mirror.stores.whole_files import SHORTAGES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 ENTRIES_MAX: Final = 64
 """How many entries of an index are read."""

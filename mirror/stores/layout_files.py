@@ -29,12 +29,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from mirror import released
-from mirror.content.incoming_file import IncomingFile
-from mirror.content.socket_to_file import NoRoomError
-from mirror.error_words import in_words
-from mirror.errors import CorruptError
-from mirror.oci import (
+from mirror.compat import released
+from mirror.core.content.incoming_file import IncomingFile
+from mirror.core.content.socket_to_file import NoRoomError
+from mirror.core.error_text import in_words
+from mirror.core.errors import CorruptError
+from mirror.core.oci import (
     MANIFEST_BYTES_MAX,
     OCTET_STREAM,
     Descriptor,
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from pathlib import Path
 
-    from mirror.oci import Repository
+    from mirror.core.oci import Repository
 else:
     __getattr__ = released.names_of(__name__)
 
@@ -297,7 +297,7 @@ class PartialBlob:
 
     @property
     def written(self) -> int:
-        """How many bytes are there; see `mirror.content.incoming_file`."""
+        """How many bytes are there; see `mirror.core.content.incoming_file`."""
         return self._file.written
 
     def write(self, chunks: Sequence[bytes]) -> bool:

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from mirror.oci import OCI_INDEX, Digest, InvalidReferenceError, Repository, Tag
+from mirror.core.oci import OCI_INDEX, Digest, InvalidReferenceError, Repository, Tag
 from mirror.stores.tags import TagName, TagRecord
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from mirror.oci import Descriptor
+    from mirror.core.oci import Descriptor
 
 TAGS_MAX: Final = 4096
 """Tags that this program keeps in one layout; the one learned longest ago goes first. Each costs about 400 bytes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mirror.content.threads import NoThreadError, in_thread
+from mirror.core.threads import NoThreadError, in_thread
 
 if TYPE_CHECKING:
     import socket

@@ -1,7 +1,7 @@
 """Notes: lines of text that a store keeps with an image's root manifest, and deletes with it.
 
 The agent has no database. What it knows about an image's tags survives a restart in these notes
-(`mirror.cluster.tag_notes`).
+(`mirror.p2p.cluster.tag_notes`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.stores import TagSet
 
 

@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from asyncinotify import Inotify, Mask
 
-from mirror import released
-from mirror.content.source import Content, FileBody
-from mirror.content.threads import NoThreadError, in_thread, in_thread_or_here
-from mirror.disk import Disk, DiskGuard
-from mirror.error_words import in_words
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind
+from mirror.compat import released
+from mirror.core.content.source import Content, FileBody
+from mirror.core.disk import Disk, DiskGuard
+from mirror.core.error_text import in_words
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind
+from mirror.core.threads import NoThreadError, in_thread, in_thread_or_here
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 from mirror.stores.blob_files import digest_of, open_in_thread, without_collections
 from mirror.stores.layout_files import LayoutFiles, PartialBlob
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from mirror.content.source import Request
-    from mirror.oci import Repository
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Repository
     from mirror.stores import StoreEvent
     from mirror.stores.layout_files import FoundBlob
 

@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.oci import InvalidReferenceError, Repository
+from mirror.core.oci import InvalidReferenceError, Repository
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from mirror.oci import Digest, InvalidReferenceError
+from mirror.core.oci import Digest, InvalidReferenceError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from mirror.oci import Digest, Repository, Tag
+from mirror.core.oci import Digest, Repository, Tag
 from mirror.stores import TagRemoved, TagSet
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 SIZE_ATTRIBUTE: Final = "user.skvaller.size"
 """Beside a file's bytes (extended attributes): how many there were when they had the right digest."""

@@ -20,7 +20,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from mirror.upstream.names import Names
+from mirror.upstream.dns import Names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

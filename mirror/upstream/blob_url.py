@@ -2,8 +2,8 @@
 
 Most registries redirect to a signed URL in a blob store. That URL is reused, so the registry itself sees one request
 for a layer, and one more each time that the URL expires. If the client's token has expired as well, an anonymous token
-is tried. For a private image that fails, and only the runtime can log in again (`mirror.content.resuming`). So if a
-token states its expiry, the download returns to one stream in time.
+is tried. For a private image that fails, and only the runtime can log in again (`mirror.core.content.resuming`). So if
+a token states its expiry, the download returns to one stream in time.
 
 Source: RFC 9110 section 14 (range requests); RFC 9211 (Cache-Status).
 """
@@ -17,17 +17,17 @@ from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.http_response import OPENED, REGISTRY_SILENCE_S, reason
-from mirror.errors import NoBodyError, OverQuotaError, RefusedError, UnavailableError
-from mirror.oci import ByteRange
+from mirror.core.content.http_response import OPENED, REGISTRY_SILENCE_S, reason
+from mirror.core.errors import NoBodyError, OverQuotaError, RefusedError, UnavailableError
+from mirror.core.oci import ByteRange
 from mirror.upstream.challenge import Challenge, expires_at
-from mirror.upstream.refusals import RETRY_S, causes, read_retry_s
+from mirror.upstream.error_responses import RETRY_S, causes, read_retry_s
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from mirror.content.source import Request
-    from mirror.http1.response import Response
+    from mirror.core.content.source import Request
+    from mirror.core.http_client.response import Response
 
 LATENCY_S_MAX: Final = 0.5
 """A slower response counts as this much, so that one outlier does not slow down `mirror.upstream.ramp`."""

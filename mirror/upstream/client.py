@@ -14,10 +14,10 @@ import ssl
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from mirror.error_words import in_words
-from mirror.http1.messages import write_request
-from mirror.http1.pool import Pool
-from mirror.http1.response import exchange
+from mirror.core.error_text import in_words
+from mirror.core.http_client.messages import write_request
+from mirror.core.http_client.pool import Pool
+from mirror.core.http_client.response import exchange
 from mirror.upstream.connecting import HEAD_BYTES_MAX, LOGIN_WANTED, ConnectError, Dialer, ProxyRefusedError, Route
 from mirror.upstream.redirects import Challengers, is_same_server
 from mirror.upstream.urls import Url
@@ -25,9 +25,9 @@ from mirror.upstream.urls import Url
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mirror.http1.connection import Connection
-    from mirror.http1.response import Response
-    from mirror.oci import ByteRange
+    from mirror.core.http_client.connection import Connection
+    from mirror.core.http_client.response import Response
+    from mirror.core.oci import ByteRange
     from mirror.upstream.address_guard import AddressGuard
     from mirror.upstream.proxies import Proxies
     from mirror.upstream.urls import Origin

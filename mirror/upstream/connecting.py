@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohappyeyeballs import start_connection
 
-from mirror import released
-from mirror.content.threads import in_thread_or_here
-from mirror.http1.connection import Connection
-from mirror.http1.messages import write_request
-from mirror.http1.response import request_head
-from mirror.tls import tls_context
+from mirror.compat import released
+from mirror.core.http_client.connection import Connection
+from mirror.core.http_client.messages import write_request
+from mirror.core.http_client.response import request_head
+from mirror.core.threads import in_thread_or_here
+from mirror.core.tls import tls_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,7 +51,7 @@ class Route(NamedTuple):
 
 
 class ConnectError(OSError):
-    """Connecting to a server or a proxy failed. `mirror.error_words` reads these attributes."""
+    """Connecting to a server or a proxy failed. `mirror.core.error_text` reads these attributes."""
 
     def __init__(self, origin: Origin, cause: OSError) -> None:
         super().__init__(f"no connection to {origin.address}: {cause}")

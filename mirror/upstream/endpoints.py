@@ -1,10 +1,10 @@
 """How upstream registries are reached: at `https://<name>`, except where it is known or set otherwise.
 
 A registry has a list of endpoints: other mirrors that are asked before it, and then itself. They come from the
-configuration file (`mirror.settings.registry_table`), else from the hosts.toml that led the runtime to them before
-(`mirror.runtimes.existing_hosts`).
+configuration file (`mirror.config.settings.registry_table`), else from the hosts.toml that led the runtime to them
+before (`mirror.config.runtimes.existing_hosts`).
 
-A protected registry says whom it lets in (`mirror.access.authorization`), so it is never asked with credentials that
+A protected registry says whom it lets in (`mirror.pull.authorization`), so it is never asked with credentials that
 were set for it: what it lets the operator have is not for everybody.
 """
 
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from mirror.tls import tls_context
+from mirror.core.tls import tls_context
 
 if TYPE_CHECKING:
     import ssl

@@ -9,7 +9,7 @@ The reader sees one ordered body. A download starts as the *stream* that the cli
 | the ramp is back at one connection, or no memory is left | continues in one stream after the last range |
 | a range fails | drops the later ranges, and continues in one stream from there |
 | a 429, or an ignored, changed or late range | does the same, and that registry gets no ranges for `REFUSED_S` |
-| a stream fails | raises, and `mirror.content.resuming` finds another source |
+| a stream fails | raises, and `mirror.core.content.resuming` finds another source |
 
 So a server that cannot serve ranges costs one request, and its first response is never given up.
 """
@@ -25,16 +25,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
-from mirror.content.notifier import Notifier
-from mirror.errors import OverQuotaError, UnavailableError
+from mirror.core.errors import OverQuotaError, UnavailableError
+from mirror.core.notifier import Notifier
 from mirror.upstream.blob_url import BadRangeError
 from mirror.upstream.ramp import Progress, Ramp
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from mirror.content.source import Request
-    from mirror.http1.response import Response
+    from mirror.core.content.source import Request
+    from mirror.core.http_client.response import Response
     from mirror.upstream.blob_url import BlobUrl
 
 log = logging.getLogger("mirror.ranges")

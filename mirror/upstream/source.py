@@ -10,7 +10,7 @@ files name a mirror that requires a login, the runtime logs in there (`mirror.up
 A 2xx is content, if it matches the request. A 4xx belongs to this client and is relayed only to it. A 429, a 5xx, a
 timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. If a
 mirror fails, the next one is asked, and finally the registry. While only this agent cannot reach a registry
-(`mirror.access.outages`), requests to it fail at once.
+(`mirror.pull.outages.detection`), requests to it fail at once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 from urllib.parse import urlencode, urlsplit
 
-from mirror.content.http_response import (
+from mirror.core.content.http_response import (
     OPENED,
     REGISTRY_SILENCE_S,
     decode,
@@ -36,23 +36,27 @@ from mirror.content.http_response import (
     read_media_type,
     reason,
 )
-from mirror.content.listings import LISTING_BYTES_MAX, Listing, ListingRequest
-from mirror.content.signature_lookups import is_signature_lookup
-from mirror.content.source import MemoryBody, ObservedBody
-from mirror.content.verification import open_verified, read_manifest_type
-from mirror.errors import CorruptError, OverQuotaError, RefusedError, SourceError, UnavailableError, UnusableError
-from mirror.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, ByteRange, Descriptor, Digest, Kind, check_json_size
+from mirror.core.content.listings import LISTING_BYTES_MAX, Listing, ListingRequest
+from mirror.core.content.signature_lookups import is_signature_lookup
+from mirror.core.content.source import MemoryBody, ObservedBody
+from mirror.core.content.verification import open_verified, read_manifest_type
+from mirror.core.errors import CorruptError, OverQuotaError, RefusedError, SourceError, UnavailableError, UnusableError
+from mirror.core.oci import (
+    DOCKER_LIST,
+    MANIFEST_BYTES_MAX,
+    OCI_INDEX,
+    ByteRange,
+    Descriptor,
+    Digest,
+    Kind,
+    check_json_size,
+)
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.blob_url import BlobUrl, offers_ranges
 from mirror.upstream.challenge import Challenge, is_basic, read_token
 from mirror.upstream.client import Client, RedirectError, without
-from mirror.upstream.condition import Condition
 from mirror.upstream.endpoints import Endpoint
-from mirror.upstream.logins import Logins
-from mirror.upstream.proxies import Proxies
-from mirror.upstream.ramp import CONNECTIONS_MAX
-from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
-from mirror.upstream.refusals import (
+from mirror.upstream.error_responses import (
     RETRY_S,
     CutOffError,
     OutageError,
@@ -62,23 +66,29 @@ from mirror.upstream.refusals import (
     lacks_ca,
     read_failure,
 )
+from mirror.upstream.health import Condition
+from mirror.upstream.logins import Logins
+from mirror.upstream.proxies import Proxies
+from mirror.upstream.ramp import CONNECTIONS_MAX
+from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from mirror.content.source import Body, Content, Request
-    from mirror.http1.response import Response
-    from mirror.oci import Reference, Repository, Tag
+    from mirror.core.content.source import Body, Content, Request
+    from mirror.core.http_client.response import Response
+    from mirror.core.oci import Reference, Repository, Tag
     from mirror.upstream.endpoints import Registries, RuntimeTls
 
 T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 5.5
-"""A little more than a pull waits for a tag that the cluster knows (`mirror.access.tags.BUDGET_S`), so that the pull
-detects a silent registry itself."""
+"""A little more than a pull waits for a tag that the cluster knows (`mirror.pull.tag_resolution.BUDGET_S`), so that the
+pull detects a silent registry itself.
+"""
 READ_TIMEOUT_S: Final = 24.0
 """The longest silence before the first bytes of an answer's body: a little less than a client waits for its answer
-(`mirror.registry.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
+(`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
 BODY_S_MAX: Final = 10.0
 """The time limit for a small body that is read whole, such as a token or a list."""
 TOKEN_BYTES_MAX: Final = 64 * 1024

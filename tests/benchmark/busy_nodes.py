@@ -18,7 +18,7 @@ from pathlib import Path
 
 import orjson
 
-from mirror.herd.claims import YOUNG_S
+from mirror.p2p.coordination.claims import YOUNG_S
 from tests.benchmark.figures import figure
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met
 from tests.lab import Lab

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 import orjson
 
-from mirror.herd.claims import YOUNG_S
+from mirror.p2p.coordination.claims import YOUNG_S
 from tests.benchmark.figures import figure
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met
 from tests.lab import Image, Lab, Node, Registry

@@ -17,22 +17,22 @@ from pathlib import Path
 import uvloop
 from starlette.middleware import Middleware
 
-from mirror.cluster.members import Holder, Target
-from mirror.content.source import Content, Request
-from mirror.errors import NotFoundError
-from mirror.observability.metrics import Metrics
-from mirror.oci import Descriptor, Digest, Repository
-from mirror.peers.quarantine import Quarantine
-from mirror.peers.ranking import PeerRanking
-from mirror.peers.source import Peers
-from mirror.pull import Pull
-from mirror.registry.endpoints import create_registry
-from mirror.registry.middleware import LoopbackMiddleware
-from mirror.server.http_server import HttpServer
+from mirror.core.content.source import Content, Request
+from mirror.core.errors import NotFoundError
+from mirror.core.http_server.listener import HttpServer
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import Descriptor, Digest, Repository
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers.quarantine import Quarantine
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import Peers
+from mirror.p2p.transfers.single_flight import Transfers
+from mirror.p2p.transfers.spool import Spool
+from mirror.pull.oci_api.endpoints import create_registry
+from mirror.pull.oci_api.middleware import LoopbackMiddleware
+from mirror.pull.sources import Pull
 from mirror.stores import Ingest, Store, StoreEvent
 from mirror.stores.oci_layout import OciLayout
-from mirror.transfers.single_flight import Transfers
-from mirror.transfers.spool import Spool
 from tests.herds import Listed, lone_herd, nobody_says
 
 

@@ -18,8 +18,8 @@ import asyncio
 import statistics
 from pathlib import Path
 
-from mirror.herd.claims import YOUNG_S
-from mirror.transfers.early import AHEAD
+from mirror.p2p.coordination.claims import YOUNG_S
+from mirror.p2p.transfers.early import AHEAD
 from tests.benchmark.dead_ends import LAYERS, pull
 from tests.benchmark.figures import figure
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met, start_agents
@@ -46,8 +46,8 @@ http {{
 
 CHANGED = """
 import asyncio
-from mirror.herd import claims
-from mirror.transfers import early
+from mirror.p2p.coordination import claims
+from mirror.p2p.transfers import early
 
 early.AHEAD = {fetches}
 ask = claims.Claims._ask

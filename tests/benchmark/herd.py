@@ -35,10 +35,10 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from mirror.cluster.keys import object_name
-from mirror.cluster.roster import Place, Roster
-from mirror.observability.journal import RECENT_MAX
-from mirror.registry.endpoints import ANSWER_S_MAX
+from mirror.core.observability.journal import RECENT_MAX
+from mirror.p2p.cluster.keys import object_name
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.pull.oci_api.endpoints import ANSWER_S_MAX
 from tests.benchmark.figures import figure, quantile
 from tests.benchmark.herd_plot import to_svg
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent

@@ -19,23 +19,23 @@ from functools import partial
 from typing import Any
 
 from gossip import UnansweredError
-from mirror.cluster.members import Holder, Target
-from mirror.cluster.roster import Place, Roster
-from mirror.content.pieces import GapsPiece, Piece, SocketPiece
-from mirror.content.resuming import resuming
-from mirror.content.source import Content, MemoryBody, Request
-from mirror.content.trace import What
-from mirror.errors import SourceError, UnavailableError
-from mirror.herd import Claims, Coordinator, Herd, Pace
-from mirror.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.peers.connection import CONNECT_S, SILENCE_S
-from mirror.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
-from mirror.peers.health import Health
-from mirror.peers.ranking import PeerRanking
-from mirror.peers.source import Peers
-from mirror.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
-from mirror.server.sendfile import STALL_S
-from mirror.transfers.single_flight import PENDING_S
+from mirror.core.content.chunks import GapsPiece, Piece, SocketPiece
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import Content, MemoryBody, Request
+from mirror.core.content.trace import What
+from mirror.core.errors import SourceError, UnavailableError
+from mirror.core.http_server.sendfile import STALL_S
+from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
+from mirror.p2p.peers.connection import CONNECT_S, SILENCE_S
+from mirror.p2p.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
+from mirror.p2p.peers.health import Health
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import Peers
+from mirror.p2p.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
+from mirror.p2p.transfers.single_flight import PENDING_S
 from tests.benchmark.herd_flows import Flow, FlowBody, Link, Network, Stock
 
 REPOSITORY = Repository("registry.test", "lib/app")

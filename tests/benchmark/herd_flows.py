@@ -16,10 +16,10 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from typing import Any
 
-from mirror.content.notifier import Notifier
-from mirror.content.pieces import Piece, SocketPiece
-from mirror.errors import UnavailableError
-from mirror.peers.connection import BODY_SILENCE_S
+from mirror.core.content.chunks import Piece, SocketPiece
+from mirror.core.errors import UnavailableError
+from mirror.core.notifier import Notifier
+from mirror.p2p.peers.connection import BODY_SILENCE_S
 
 END_BYTES = 1.0
 """Less than this is nothing: the rounding of floating point numbers."""
@@ -179,7 +179,7 @@ class Network:
 
 
 class FlowSocket:
-    """A flow as the connection that its bytes come on, as far as its reader and `mirror.peers.download` use it."""
+    """A flow as the connection that its bytes come on, as far as its reader and `mirror.p2p.peers.download` use it."""
 
     def __init__(self, network: Network, flow: Flow) -> None:
         self._network = network
@@ -205,7 +205,7 @@ class FlowSocket:
 
 
 class FlowBody:
-    """A flow as the bytes of a content (a `mirror.content.source.Body`)."""
+    """A flow as the bytes of a content (a `mirror.core.content.source.Body`)."""
 
     def __init__(self, network: Network, flow: Flow) -> None:
         self._network = network

@@ -1,4 +1,4 @@
-"""A cluster as in `herd_cluster`, whose nodes give each other pieces by the rules of `mirror.swarm`.
+"""A cluster as in `herd_cluster`, whose nodes give each other pieces by the rules of `mirror.p2p.pieces`.
 
 Who leads, follows or escapes is decided by the product's `Herd`, `Claims` and `Coordinator`, as without pieces: what
 they would open as one stream from a member opens here the way to all that take part.
@@ -15,21 +15,21 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from mirror.cluster.members import Holder
-from mirror.content.gaps import Gaps
-from mirror.content.notifier import Notifier
-from mirror.content.pieces import Piece, SocketPiece
-from mirror.content.source import Content, Request
-from mirror.errors import LeftBehindError, NotYetError, UnavailableError
-from mirror.oci import OCTET_STREAM, Descriptor, Digest
-from mirror.peers.connection import BODY_SILENCE_S, CONNECT_S, SILENCE_S
-from mirror.peers.piece_downloader import CROWDED_OUT_S
-from mirror.peers.ranking import Search
-from mirror.server.sendfile import STALL_S
-from mirror.swarm.downloading import DOWNLOADS_MAX, Contacts, Downloader, Pace
-from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.uploading import Full, Upload, Uploader
-from mirror.transfers.single_flight import PENDING_S
+from mirror.core.content.chunks import Piece, SocketPiece
+from mirror.core.content.gaps import Gaps
+from mirror.core.content.piece_state import Arrival, Pieces, Wanted
+from mirror.core.content.source import Content, Request
+from mirror.core.errors import LeftBehindError, NotYetError, UnavailableError
+from mirror.core.http_server.sendfile import STALL_S
+from mirror.core.notifier import Notifier
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
+from mirror.p2p.cluster.members import Holder
+from mirror.p2p.peers.connection import BODY_SILENCE_S, CONNECT_S, SILENCE_S
+from mirror.p2p.peers.ranking import Search
+from mirror.p2p.pieces.download_policy import DOWNLOADS_MAX, Contacts, Downloader, Pace
+from mirror.p2p.pieces.downloader import CROWDED_OUT_S
+from mirror.p2p.pieces.upload_policy import Full, Upload, Uploader
+from mirror.p2p.transfers.single_flight import PENDING_S
 from tests.benchmark.herd_cluster import REQUEST_CPU_S, ROUND_TRIP_S, Cluster, Node
 from tests.benchmark.herd_flows import Flow, FlowSocket, Link, Stock
 
@@ -99,7 +99,7 @@ class Way:
             del self._node.ways[self._digest]
         self._over.set()
 
-    # As a connection, of which `mirror.peers.download` looks how much came.
+    # As a connection, of which `mirror.p2p.peers.download` looks how much came.
 
     def getsockopt(self, _level: int, _name: int, size: int) -> bytes:
         coming = sum(each.have - each.had for each in self._node.pieces[self._digest].coming.values())

@@ -43,11 +43,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from mirror.herd import leases
-from mirror.herd.claims import YOUNG_S
-from mirror.herd.plan import Plan
-from mirror.oci import Digest
-from mirror.peers.headers import SLOTS
+from mirror.core.oci import Digest
+from mirror.p2p.coordination import leases
+from mirror.p2p.coordination.claims import YOUNG_S
+from mirror.p2p.coordination.plan import Plan
+from mirror.p2p.peers.headers import SLOTS
 from tests.benchmark.figures import figure, quantile
 from tests.benchmark.herd_cluster import Cluster, Node
 from tests.benchmark.herd_flows import Link

@@ -22,7 +22,7 @@ from typing import Final
 
 import aiohttp
 
-from mirror.demo.scene import Agent, running_agents
+from mirror.commands.demo.scene import Agent, running_agents
 from tests.benchmark.figures import figure
 from tests.lab.control_group import cpu_s
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import orjson
 
-from mirror.herd.claims import YOUNG_S
+from mirror.p2p.coordination.claims import YOUNG_S
 from tests.benchmark.herd import limit
 from tests.benchmark.rolling_update import PACKAGES, python_image
 from tests.integration.agents import CLIENT_PORT

@@ -24,7 +24,7 @@ from unittest.mock import patch
 import orjson
 
 from gossip.network import transport
-from mirror.herd.messages import Claim, Lead, Scope, read_verdict, write
+from mirror.p2p.coordination.messages import Claim, Lead, Scope, read_verdict, write
 from tests.benchmark.figures import figure, quantile
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, observer
 from tests.lab import Lab, Node, Registry

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent

@@ -3,8 +3,9 @@
     python -m tests.benchmark.outages [--rounds N] [--containerd DIRECTORY] [OUTAGE ...]
 
 Release 0.2.0 served the last known image without asking the runtime, so the difference is the price of that check
-(`mirror.access.outages`). Two separate nodes, each with containerd and an agent, pull in turns. Every round uses a new
-registry name, so that no agent remembers an earlier outage. Figures are medians. Needs root and the lab's tools.
+(`mirror.pull.outages.detection`). Two separate nodes, each with containerd and an agent, pull in turns. Every round
+uses a new registry name, so that no agent remembers an earlier outage. Figures are medians. Needs root and the lab's
+tools.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ import statistics
 from dataclasses import dataclass
 from pathlib import Path
 
-from mirror.access.policy import TAG_MOMENT_S
-from mirror.herd.claims import YOUNG_S
+from mirror.p2p.coordination.claims import YOUNG_S
+from mirror.pull.policy import TAG_MOMENT_S
 from tests.integration.agents import ROOT, Agent, all_see_tag
 from tests.integration.outage.archive import Archive
 from tests.lab import Lab, Node, Registry

@@ -15,7 +15,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING
 
-from mirror.oci import OCI_MANIFEST
+from mirror.core.oci import OCI_MANIFEST
 from tests.benchmark.herd import MEGABYTE, limit
 from tests.benchmark.measure import Server
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met, all_see

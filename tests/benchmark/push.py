@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from gossip import ClusterSecret
-from mirror.demo.scene import running_agents
+from mirror.commands.demo.scene import running_agents
 from mirror.push.token import PushTokens
 from tests.benchmark.measure import make_blob, server, workshop
 from tests.lab.process import run

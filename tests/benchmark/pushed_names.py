@@ -15,8 +15,8 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from mirror.demo.scene import running_agents
-from mirror.oci import Digest, Repository, Tag
+from mirror.commands.demo.scene import running_agents
+from mirror.core.oci import Digest, Repository, Tag
 from mirror.push.catalog import Name, Record
 from mirror.push.files import Files, Stored
 from mirror.push.variants import OCI_CONFIG

@@ -35,8 +35,8 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple
 
-from mirror.demo.image_builder import build_image
-from mirror.oci import Descriptor, Digest
+from mirror.commands.demo.image_builder import build_image
+from mirror.core.oci import Descriptor, Digest
 from tests.benchmark.figures import figure
 from tests.integration.agents import start_agents
 from tests.lab import Image, Lab, Login

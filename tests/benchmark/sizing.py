@@ -24,7 +24,7 @@ from unittest.mock import patch
 
 from gossip import Node
 from mirror.app.lifecycle import LISTING_S_MAX, run_agent
-from mirror.settings.settings import load
+from mirror.config.settings.settings import load
 from tests.benchmark.figures import figure, memory_bytes
 from tests.benchmark.gossip_join import feed
 from tests.ports import free_ports

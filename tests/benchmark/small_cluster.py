@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.benchmark.measure import Server, server
 
 HOLDER, ASKED = 0, 1

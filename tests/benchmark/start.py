@@ -20,7 +20,7 @@ from typing import Final
 
 import aiohttp
 
-from mirror.cluster.advertised import ELEMENTS_MAX
+from mirror.p2p.cluster.advertisement_limit import ELEMENTS_MAX
 from tests.benchmark.figures import figure
 from tests.benchmark.idle import resident_bytes
 from tests.lab.control_group import cpu_s, cpu_share

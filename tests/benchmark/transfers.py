@@ -12,7 +12,7 @@ import argparse
 import contextlib
 import time
 
-from mirror.transfers.transfer import LINGER_S
+from mirror.p2p.transfers.transfer import LINGER_S
 from tests.benchmark.measure import (
     GIGABYTE,
     ROOT,

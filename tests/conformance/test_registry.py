@@ -20,20 +20,20 @@ import pytest_asyncio
 from starlette.middleware import Middleware
 from yarl import URL
 
-from mirror.cluster.members import Holder, Target
-from mirror.demo.image_builder import NAME_ANNOTATION, Layer, build_image
-from mirror.observability.metrics import Metrics
-from mirror.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, Digest
-from mirror.peers.mac import PeerMac
-from mirror.peers.quarantine import Quarantine
-from mirror.peers.ranking import PeerRanking
-from mirror.peers.source import Peers
-from mirror.pull import Pull
-from mirror.registry.endpoints import create_registry
-from mirror.registry.middleware import PeerMacMiddleware
+from mirror.commands.demo.image_builder import NAME_ANNOTATION, Layer, build_image
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, Digest
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers.mac import PeerMac
+from mirror.p2p.peers.quarantine import Quarantine
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import Peers
+from mirror.p2p.transfers.single_flight import Transfers
+from mirror.p2p.transfers.spool import Spool
+from mirror.pull.oci_api.endpoints import create_registry
+from mirror.pull.oci_api.middleware import PeerMacMiddleware
+from mirror.pull.sources import Pull
 from mirror.stores.oci_layout import OciLayout
-from mirror.transfers.single_flight import Transfers
-from mirror.transfers.spool import Spool
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
 from tests.gating import gated

@@ -9,9 +9,9 @@ from contextlib import ExitStack, aclosing
 from dataclasses import dataclass
 from unittest.mock import patch
 
-from mirror.content.gaps import Gaps
-from mirror.transfers.relay import Relay
-from mirror.transfers.single_flight import Transfers
+from mirror.core.content.gaps import Gaps
+from mirror.p2p.transfers.relay import Relay
+from mirror.p2p.transfers.single_flight import Transfers
 from tests.eager_ranges import EAGER_RANGES
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
 
@@ -83,7 +83,7 @@ async def together(scene: Scene, agent: Agent, path: str) -> None:
 
 async def slowly_together(scene: Scene, agent: Agent, path: str) -> None:
     """The same while the beginning comes slowly: the follower reads a file that grows."""
-    with patch.object(scene.registry, "slow_bytes", SLOW_BYTES), patch("mirror.transfers.transfer.GATHER_S", 0.05):
+    with patch.object(scene.registry, "slow_bytes", SLOW_BYTES), patch("mirror.p2p.transfers.transfer.GATHER_S", 0.05):
         await together(scene, agent, path)
 
 
@@ -108,10 +108,10 @@ async def half_ingested(scene: Scene, path: str) -> None:
 async def through_a_window(scene: Scene, agent: Agent, path: str) -> None:
     """The window moves and then spills to the disk. A late reader gets the start from the ingest file."""
     with (
-        patch.multiple("mirror.transfers.single_flight", WINDOW_FROM_BYTES=2**20, MEMORY_FILE_BYTES=2**20),
-        patch.multiple("mirror.transfers.spool", MEMORY_FILE_BYTES=2**20, MEMORY_PUNCH_BYTES=2**17),
-        patch("mirror.transfers.spool_window.HELD_UP_S", 0.05),
-        patch.multiple("mirror.transfers.transfer", CLIENT_BYTES=1, LINGER_S=0.5),
+        patch.multiple("mirror.p2p.transfers.single_flight", WINDOW_FROM_BYTES=2**20, MEMORY_FILE_BYTES=2**20),
+        patch.multiple("mirror.p2p.transfers.spool", MEMORY_FILE_BYTES=2**20, MEMORY_PUNCH_BYTES=2**17),
+        patch("mirror.p2p.transfers.spool_window.HELD_UP_S", 0.05),
+        patch.multiple("mirror.p2p.transfers.transfer", CLIENT_BYTES=1, LINGER_S=0.5),
     ):
         await scene.pull(agent, path)
         await scene.pull(agent, path, start=1)

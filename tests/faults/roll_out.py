@@ -20,15 +20,15 @@ from unittest.mock import AsyncMock, patch
 import trustme
 import uvloop
 
-from mirror.cluster.roster import Place, Roster
-from mirror.content.gaps import Gaps
-from mirror.content.socket_to_file import NoRoomError
-from mirror.herd.messages import Lead
-from mirror.peers.piece_question import OBJECTS_MAX
-from mirror.peers.upload_slots import CHAIN_MAX
-from mirror.swarm.pieces import Pieces
-from mirror.transfers.single_flight import Transfers
-from mirror.transfers.transfer import Transfer
+from mirror.core.content.gaps import Gaps
+from mirror.core.content.piece_state import Pieces
+from mirror.core.content.socket_to_file import NoRoomError
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.coordination.messages import Lead
+from mirror.p2p.peers.upload_slots import CHAIN_MAX
+from mirror.p2p.pieces.messages import OBJECTS_MAX
+from mirror.p2p.transfers.single_flight import Transfers
+from mirror.p2p.transfers.transfer import Transfer
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
 SIZE = 15_000_000
@@ -43,10 +43,10 @@ RESTART_PAUSE_S = 0.6
 def small_pieces(chain_max: int = 0):
     """Pieces of objects that a test can send, in zones of more than `chain_max` nodes."""
     with (
-        patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
-        patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 256 * 1024),
-        patch("mirror.peers.piece_uploader.STREAMS_MAX", 2),
-        patch("mirror.peers.upload_slots.CHAIN_MAX", chain_max),
+        patch("mirror.p2p.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
+        patch("mirror.core.content.piece_state.PIECE_BYTES_MIN", 256 * 1024),
+        patch("mirror.p2p.pieces.uploader.STREAMS_MAX", 2),
+        patch("mirror.p2p.peers.upload_slots.CHAIN_MAX", chain_max),
         patch("mirror.app.lifecycle.Watchdog"),
     ):
         yield
@@ -193,7 +193,10 @@ async def in_step(*, disk_full: bool = False) -> None:
                 transfer._file.write_from = AsyncMock(side_effect=NoRoomError(errno.ENOSPC, "full"))
             return run_ahead(transfer)
 
-        with patch.object(Transfer, "run_ahead", note), patch("mirror.transfers.transfer.AHEAD_BYTES_MAX", SIZE // 4):
+        with (
+            patch.object(Transfer, "run_ahead", note),
+            patch("mirror.p2p.transfers.transfer.AHEAD_BYTES_MAX", SIZE // 4),
+        ):
             async with asyncio.TaskGroup() as pulls:
                 for agent, path in ((first, both), (first, late), (second, both)):
                     begun = asyncio.Event()
@@ -217,7 +220,7 @@ async def led_twice(*, chain_max: int) -> None:
         here.registry.pause_s = 3 * REGISTRY_PAUSE_S
         first = asyncio.create_task(ask(agents[1].port, path, begun=begun.set))
         await begun.wait()
-        with patch("mirror.herd.leases._behind", return_value=Lead()):
+        with patch("mirror.p2p.coordination.leases._behind", return_value=Lead()):
             second = asyncio.create_task(here.pull(agents[2], path, alone=True))
             async with asyncio.timeout(SOON_S):
                 while len(here.gets(path)) < 2:

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mirror.app import run_agent
-from mirror.oci import OCI_MANIFEST, OCTET_STREAM
-from mirror.settings.settings import load
+from mirror.config.settings.settings import load
+from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM
 from tests.ports import free_port
 from tests.serving import HOST
 

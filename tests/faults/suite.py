@@ -29,7 +29,16 @@ from tests.faults.scene import Scene, open_files, scene
 TRIES = 2
 PULL_S = 25.0
 SETTLE_S = 10.0
-ROOMS = ("content", "http1", "peers", "registry", "server", "stores", "transfers")
+PACKAGES = (
+    "core/content",
+    "core/http_client",
+    "core/http_server",
+    "p2p/peers",
+    "p2p/pieces",
+    "p2p/transfers",
+    "pull/oci_api",
+    "stores",
+)
 """The packages of `mirror` through which bytes pass."""
 
 
@@ -55,12 +64,12 @@ def run(seed: int, ways: Sequence[Way] = WAYS, site: str = "", tries: int = TRIE
 def small_scale() -> Iterator[None]:
     """Two nodes exchange pieces of small blobs, and nothing waits for long."""
     with (
-        patch("mirror.transfers.transfer.LINGER_S", 0.05),
-        patch("mirror.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
-        patch("mirror.swarm.pieces.PIECE_BYTES_MIN", 512 * 1024),
-        patch("mirror.peers.upload_slots.CHAIN_MAX", 0),
-        patch("mirror.upstream.refusals.RETRY_S", 0.0),
-        patch("mirror.herd.claims.YOUNG_S", 0.0),
+        patch("mirror.p2p.transfers.transfer.LINGER_S", 0.05),
+        patch("mirror.p2p.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
+        patch("mirror.core.content.piece_state.PIECE_BYTES_MIN", 512 * 1024),
+        patch("mirror.p2p.peers.upload_slots.CHAIN_MAX", 0),
+        patch("mirror.upstream.error_responses.RETRY_S", 0.0),
+        patch("mirror.p2p.coordination.claims.YOUNG_S", 0.0),
         patch("mirror.app.lifecycle.Watchdog"),  # other tests may hold this process up for seconds
     ):
         yield
@@ -106,7 +115,7 @@ class Trial:
                 self._outcome.reached.add(each)
         plan = []
         for each in sorted(reaching):
-            if each.file.partition("/")[0] not in {*ROOMS, "upstream"}:
+            if not each.file.startswith((*PACKAGES, "upstream")):
                 continue  # what else the agent does at the same time
             for error in ERRORS[each.call] if site in str(each) else ():
                 drawn = chance.sample(reaching[each], min(tries, len(reaching[each])))
@@ -156,10 +165,10 @@ async def gone(before: Counter[str], held: Callable[[], Collection[object]] = tu
 
 NOT_IN_A_PULL = frozenset(
     [
-        ("socket", "server/http_server.py"),  # made at the start
-        ("socket", "server/watchdog.py"),  # at the end
-        ("socket", "server/zero_copy.py"),  # stands for a descriptor that is there
-        ("fstat", "server/zero_copy.py"),  # for apps that do not say how much of a file they send
+        ("socket", "core/http_server/listener.py"),  # made at the start
+        ("socket", "core/http_server/watchdog.py"),  # at the end
+        ("socket", "core/http_server/zero_copy.py"),  # stands for a descriptor that is there
+        ("fstat", "core/http_server/zero_copy.py"),  # for apps that do not say how much of a file they send
         ("stat", "stores/blob_files.py"),  # when a store is listed
         ("stat", "stores/layout_files.py"),  # at the start
     ]
@@ -169,8 +178,9 @@ NOT_IN_A_PULL = frozenset(
 def call_sites() -> set[Site]:
     """Every place in the packages that bytes pass through where a pull asks the kernel for something."""
     found = set()
-    for room in ROOMS:
-        for path in Path(PRODUCT, room).rglob("*.py"):
+    for package in PACKAGES:
+        assert Path(PRODUCT, package).is_dir(), f"{package} has moved"
+        for path in Path(PRODUCT, package).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text())):
                 if isinstance(node, ast.Call) and (call := _call(node)) in ERRORS:
                     file = str(path.relative_to(PRODUCT))

@@ -64,14 +64,14 @@ MUTANTS = (
     ),
     Mutant(
         "bytes are appended",
-        "content/socket_to_file.py",
+        "core/content/socket_to_file.py",
         "os.pwrite(file, rest, position)",
         "os.write(file, rest)",
         "from the registry into the spool, 84",
     ),
     Mutant(
         "spliced bytes are not put at their offset",
-        "content/socket_to_file.py",
+        "core/content/socket_to_file.py",
         "os.splice(read_end, file, held, offset_dst=position)",
         "os.splice(read_end, file, held, offset_dst=0)",
         "from a peer with a layout, 84",
@@ -79,7 +79,7 @@ MUTANTS = (
     ),
     Mutant(
         "a short write is taken for a whole one",
-        "content/socket_to_file.py",
+        "core/content/socket_to_file.py",
         "rest, position = rest[size:], position + size",
         "rest = rest[:0]",
         "from the registry into the spool, 84",
@@ -109,8 +109,8 @@ def test_a_mistake_is_found(mutant: Mutant, tmp_path: Path) -> None:
     file.write_text(source.replace(mutant.before, mutant.after))
     if not mutant.relays:
         for name, condition in (
-            ("transfers/single_flight.py", "not content.only_reader"),
-            ("pull.py", "self._herd.is_crowded(request)"),
+            ("p2p/transfers/single_flight.py", "not content.only_reader"),
+            ("pull/sources.py", "self._herd.is_crowded(request)"),
         ):
             other = tmp_path / "mirror" / name
             assert condition in other.read_text(), "the edit does not fit"

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import uvloop
 
-from mirror.oci import OCI_MANIFEST
+from mirror.core.oci import OCI_MANIFEST
 from tests.faults.scene import NAME, REPOSITORY, SOON_S, ask, scene
 
 
@@ -42,5 +42,5 @@ def test_background_tasks_wait_for_threads(tmp_path) -> None:
                     await asyncio.sleep(0.1)
             assert not here.runtime.running.done()
 
-    with patch("mirror.app.lifecycle.Watchdog"), patch("mirror.live_settings.POLL_S", 0.1):
+    with patch("mirror.app.lifecycle.Watchdog"), patch("mirror.config.reload.POLL_S", 0.1):
         uvloop.run(run())

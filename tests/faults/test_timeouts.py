@@ -9,13 +9,13 @@ from itertools import count
 import pytest
 import uvloop
 
-from mirror.herd.claims import Lease
-from mirror.http1.response import Response
-from mirror.registry.endpoints import Registry
+from mirror.core.http_client.response import Response
+from mirror.p2p.coordination.claims import Lease
+from mirror.pull.oci_api.endpoints import Registry
 from tests.faults.pulls import WAYS
 from tests.faults.scene import SOON_S, open_files, scene
 from tests.faults.suite import gone, small_scale
-from tests.unit.test_cancelled_pull import interrupted_at
+from tests.unit.pull.test_cancelled_pull import interrupted_at
 
 
 class Timeouts:
@@ -49,7 +49,7 @@ class Timeouts:
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # the scene cancels its agents, which leaves their listeners
 def test_a_request_may_time_out_at_any_wait(tmp_path, monkeypatch) -> None:
     timeouts = Timeouts(monkeypatch)
-    monkeypatch.setattr("mirror.transfers.spool.MEASURE_S", 0.0)  # every transfer waits for the disk
+    monkeypatch.setattr("mirror.p2p.transfers.spool.MEASURE_S", 0.0)  # every transfer waits for the disk
 
     async def run():
         async with scene(tmp_path) as here:

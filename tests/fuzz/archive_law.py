@@ -10,8 +10,8 @@ import random
 import tarfile
 from contextlib import suppress
 
-from mirror.disk import DiskGuard
-from mirror.oci import Digest
+from mirror.core.disk import DiskGuard
+from mirror.core.oci import Digest
 from mirror.push.archives import ArchiveError, read_archive
 from mirror.push.archives.compression import zstd
 from mirror.push.variants import index_of, platforms

@@ -13,10 +13,10 @@ from functools import cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from mirror.content.source import Content, MemoryBody
-from mirror.observability.metrics import Metrics
-from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Tag
-from mirror.registry.endpoints import create_registry
+from mirror.core.content.source import Content, MemoryBody
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Tag
+from mirror.pull.oci_api.endpoints import create_registry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
     from starlette.types import Message
 
-    from mirror.content.source import Request
+    from mirror.core.content.source import Request
 
 DATA: Final = bytes(range(256)) * 4
 DIGEST: Final = Digest.of(DATA)

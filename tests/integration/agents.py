@@ -16,10 +16,10 @@ import aiohttp
 
 from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
-from mirror.cluster.keys import group_of
-from mirror.demo.scene import Agent as DemoAgent
-from mirror.oci import Digest
-from mirror.runtimes.containerd import ConfigureOptions, configure
+from mirror.commands.demo.scene import Agent as DemoAgent
+from mirror.config.runtimes.containerd import ConfigureOptions, configure
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.keys import group_of
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.process import Process
 from tests.waiting import until

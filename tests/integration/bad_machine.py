@@ -12,7 +12,7 @@ from tests.integration.bad_server import PORT, Order, asked_file
 from tests.waiting import until
 
 if TYPE_CHECKING:
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from tests.lab import Image, Node, Registry
 
 READY_TIMEOUT_S = 20.0

@@ -29,10 +29,10 @@ import aiohttp
 
 from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
-from mirror.cluster.index import PEER_PORT
-from mirror.cluster.keys import content_key, group_of
-from mirror.herd.claims import LATE_ANSWER_S
-from mirror.oci import Digest
+from mirror.compat.retired.peer_limits import LATE_ANSWER_S
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.index import PEER_PORT
+from mirror.p2p.cluster.keys import content_key, group_of
 from tests.integration.witness import WITNESSED
 
 PORT = 5000

@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.lab import Lab, Login, PullError, require
 from tests.lab.images import HERE
 from tests.lab.network import RUNS_MAX

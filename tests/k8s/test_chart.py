@@ -11,8 +11,8 @@ import pytest
 import trustme
 
 from mirror.cli import make_parser
-from mirror.settings.registry_ports import RegistryPort
-from mirror.settings.settings import load
+from mirror.config.settings.registry_ports import RegistryPort
+from mirror.config.settings.settings import load
 from tests.k8s.render_manifests import MANIFESTS, manifests
 from tests.k8s.tools import CHART, HELM_VERSIONS, KUBE_VERSION, ROOT, HelmError, helm, render
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 import trustme
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.integration.agents import METRICS_PORT, ROUTER_PORT
 from tests.k8s.image import IMAGE, Image, built_image
 from tests.k8s.pod import Pod

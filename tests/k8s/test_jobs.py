@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import pytest
 
-from mirror.settings.options import read_size
-from mirror.settings.settings import load
+from mirror.config.settings.settings import load
+from mirror.core.options import read_size
 from tests.k8s.test_chart import EVERYTHING, OneOfEachKey, kubernetes_validate, objects, yaml
 from tests.k8s.tools import CHART, KUBE_VERSION, ROOT, helm, render
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from mirror.cli import make_parser
-from mirror.settings.settings import load
+from mirror.config.settings.settings import load
 from tests.k8s.test_chart import container, environment, objects
 from tests.k8s.tools import CHART, ROOT, helm
 from tests.waiting import until

@@ -23,7 +23,7 @@ import aiohttp
 import trustme
 from aiohttp import web
 
-from mirror.oci import ByteRange
+from mirror.core.oci import ByteRange
 from tests.lab.failing_server import AGENT_PORT_OFFSET, FailingServer, Served, fail
 from tests.lab.images import Image, build_attested
 from tests.lab.lab import Lab

@@ -8,8 +8,8 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mirror.demo.image_builder import CONFIG, _as_json, _write_document, _write_name, build_image
-from mirror.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest
+from mirror.commands.demo.image_builder import CONFIG, _as_json, _write_document, _write_name, build_image
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 import grpc
 import grpc.aio
 
-from mirror.oci import Digest
-from mirror.peers.quarantine import COMMIT_S
+from mirror.core.oci import Digest
+from mirror.p2p.peers.quarantine import COMMIT_S
 from tests.lab.api.cri_pb2 import (
     AuthConfig,
     ImageSpec,

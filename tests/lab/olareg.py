@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 MODULE: Final = "github.com/olareg/olareg"
 VERSION: Final = "v0.1.2"

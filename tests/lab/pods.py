@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.lab.api.pods_pb2 import (
     Container,
     ContainerMetadata,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 import bcrypt
 
-from mirror.access.policy import TAG_MOMENT_S
+from mirror.pull.policy import TAG_MOMENT_S
 from tests.lab.front import Exchange, Front, TokenIssuer
 from tests.lab.images import HERE, Image, build
 from tests.lab.process import Process, run
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 Scheme = Literal["basic", "bearer"]
 

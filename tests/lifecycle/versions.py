@@ -73,20 +73,19 @@ def eager(work: Path, piece_bytes: int | None = None) -> Path:
 
 def make_eager(work: Path, piece_bytes: int | None = None) -> Path:
     """Change the code in `work` as `eager` describes. It may be that of any release that has pieces."""
-    [uploader] = filter(Path.exists, (work / f"mirror/peers/piece_{name}.py" for name in ("uploader", "giver")))
-    set_constant(uploader, "STREAMS_MAX", 0)
-    set_constant(work / "mirror/peers/upload_slots.py", "CHAIN_MAX", 0)
+    set_constant(work, "STREAMS_MAX", 0)
+    set_constant(work, "CHAIN_MAX", 0)
     if piece_bytes is not None:
-        set_constant(work / "mirror/transfers/single_flight.py", "PIECES_FROM_BYTES", 4 * piece_bytes)
-        set_constant(work / "mirror/swarm/pieces.py", "PIECE_BYTES_MIN", piece_bytes)
+        set_constant(work, "PIECES_FROM_BYTES", 4 * piece_bytes)
+        set_constant(work, "PIECE_BYTES_MIN", piece_bytes)
     return work
 
 
-def set_constant(file: Path, name: str, value: int) -> None:
-    """Give a module's constant another value."""
-    text, count = re.subn(rf"^{name}: Final = .*", f"{name}: Final = {value}", file.read_text(), flags=re.MULTILINE)
-    assert count == 1, f"{name} is not there once"
-    file.write_text(text)
+def set_constant(work: Path, name: str, value: int, pattern: str = "mirror/**/*.py") -> None:
+    """Change a constant in the one file that matches `pattern` and defines it. Releases differ in their paths."""
+    definition = re.compile(rf"^{name}: Final = .*", re.MULTILINE)
+    [file] = (file for file in work.glob(pattern) if definition.search(file.read_text()))
+    file.write_text(definition.sub(f"{name}: Final = {value}", file.read_text()))
 
 
 def change(file: Path, before: str, after: str) -> None:

@@ -9,10 +9,10 @@ import time
 import aiohttp
 import pytest
 
-from mirror.demo.client import pull
-from mirror.demo.image_builder import build_image
-from mirror.demo.scene import REPOSITORY, TAG, DemoRegistry, known_everywhere, prefetch, running_agents
-from mirror.oci import Kind
+from mirror.commands.demo.client import pull
+from mirror.commands.demo.image_builder import build_image
+from mirror.commands.demo.scene import REPOSITORY, TAG, DemoRegistry, known_everywhere, prefetch, running_agents
+from mirror.core.oci import Kind
 from mirror.version import installed_version
 from tests.observability.prometheus import COLLAPSED, RULES, prometheus
 from tests.unwatched import Unwatched

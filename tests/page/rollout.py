@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final
 import aiohttp
 from starlette.middleware import Middleware
 
-from mirror.demo import scene
-from mirror.demo.scene import REPOSITORY, Agent, running_agents
-from mirror.observability.metrics import Metrics
-from mirror.registry.endpoints import create_registry
+from mirror.commands.demo import scene
+from mirror.commands.demo.scene import REPOSITORY, Agent, running_agents
+from mirror.core.observability.metrics import Metrics
+from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.page.slow_registry import Throttled, make_layer
 from tests.serving import serving

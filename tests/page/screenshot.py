@@ -8,13 +8,13 @@ from pathlib import Path
 
 from starlette.middleware import Middleware
 
-from mirror.demo import scene
-from mirror.demo.client import pull
-from mirror.demo.image_builder import build_image
-from mirror.demo.scene import REPOSITORY, running_agents
-from mirror.observability.metrics import Metrics
-from mirror.oci import Tag
-from mirror.registry.endpoints import create_registry
+from mirror.commands.demo import scene
+from mirror.commands.demo.client import pull
+from mirror.commands.demo.image_builder import build_image
+from mirror.commands.demo.scene import REPOSITORY, running_agents
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import Tag
+from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.page.browser import visiting
 from tests.page.slow_registry import Throttled

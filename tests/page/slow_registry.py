@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,12 +12,12 @@ import aiohttp
 import pytest
 from starlette.middleware import Middleware
 
-from mirror.demo import scene
-from mirror.demo.client import pull
-from mirror.demo.scene import REPOSITORY, TAG, Agent, DemoRegistry, build_demo_image, prefetch, running_agents
-from mirror.observability.metrics import Metrics
-from mirror.registry.endpoints import create_registry
-from mirror.server.http_server import HttpServer
+from mirror.commands.demo import scene
+from mirror.commands.demo.client import pull
+from mirror.commands.demo.scene import REPOSITORY, TAG, Agent, DemoRegistry, build_demo_image, prefetch, running_agents
+from mirror.core.http_server.listener import HttpServer
+from mirror.core.observability.metrics import Metrics
+from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.integration.agents import all_see
 from tests.page.browser import Visit, visiting

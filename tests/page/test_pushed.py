@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mirror.demo.scene import LOADED, load, running_agents
+from mirror.commands.demo.scene import LOADED, load, running_agents
 from tests.page.browser import visiting
 
 

@@ -18,26 +18,26 @@ from urllib.parse import parse_qs, urlsplit
 
 from gossip import Config, Member, Node, Status
 from gossip.state.or_set import Epoch, Snapshot
-from mirror.cluster.index import Cluster
-from mirror.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
-from mirror.content.source import FirstOf
-from mirror.local_api.events import EventStream
-from mirror.local_api.images import Images
-from mirror.local_api.prefetch import Prefetching
-from mirror.local_api.routes import PREFIX, create_local_api
-from mirror.local_api.savings import Savings
-from mirror.local_api.views import Views
-from mirror.observability.journal import Journal
-from mirror.observability.metrics import Metrics
-from mirror.oci import Digest, Tag, parse_image_name
-from mirror.page import PAGE_PREFIX, create_page
-from mirror.prefetch.rollout import Rollouts
-from mirror.prefetch.wish import Wishes
-from mirror.registry.endpoints import create_registry
-from mirror.settings.settings import load
+from mirror.admin.api.events import EventStream
+from mirror.admin.api.images import Images
+from mirror.admin.api.prefetch import Prefetching
+from mirror.admin.api.routes import PREFIX, create_local_api
+from mirror.admin.api.savings import Savings
+from mirror.admin.api.views import Views
+from mirror.admin.page import PAGE_PREFIX, create_page
+from mirror.config.settings.settings import load
+from mirror.core.content.source import FirstOf
+from mirror.core.observability.journal import Journal
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import Digest, Tag, parse_image_name
+from mirror.p2p.cluster.index import Cluster
+from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.transfers.single_flight import Transfers
+from mirror.p2p.transfers.spool import Spool
+from mirror.prefetch.cluster_wide import Rollouts
+from mirror.prefetch.jobs import Wishes
+from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from mirror.transfers.single_flight import Transfers
-from mirror.transfers.spool import Spool
 from tests.serving import serving
 
 if TYPE_CHECKING:

@@ -16,16 +16,16 @@ import uvloop
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from mirror.access.complete_images import AllOrNothing
-from mirror.cluster.members import Holder, Target
-from mirror.content.source import Content, FirstOf, Request
-from mirror.observability.metrics import Metrics
-from mirror.oci import OCI_MANIFEST, Descriptor, Digest, Tag
-from mirror.peers.health import Health, Timing
-from mirror.peers.mac import PeerMac
-from mirror.peers.ranking import PeerRanking
-from mirror.peers.source import Peers
-from mirror.registry.endpoints import create_registry
+from mirror.core.content.source import Content, FirstOf, Request
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Tag
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers.health import Health, Timing
+from mirror.p2p.peers.mac import PeerMac
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import Peers
+from mirror.pull.complete_images import AllOrNothing
+from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream

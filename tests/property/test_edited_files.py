@@ -10,13 +10,14 @@ from pathlib import Path
 import pytest
 
 from gossip import ClusterSecret
-from mirror.page.token import read_token
-from mirror.runtimes.containerd_config import effective, load
-from mirror.runtimes.existing_hosts import take_over
-from mirror.runtimes.podman import REGISTRIES_CONF, RegistriesConf, configure, drop_in
-from mirror.runtimes.signatures import entries_in
-from mirror.settings import settings
-from mirror.settings.plain_text import plain_text
+from mirror.admin.page.token import read_token
+from mirror.config.runtimes.containerd_config import effective, load
+from mirror.config.runtimes.existing_hosts import take_over
+from mirror.config.runtimes.podman import REGISTRIES_CONF, RegistriesConf, configure, drop_in
+from mirror.config.runtimes.signatures import entries_in
+from mirror.config.settings import settings
+from mirror.core.options import read_addresses
+from mirror.core.plain_text import plain_text
 
 SEEDS = range(12)
 COMMENTS = ("# ours", "# since May: do not touch", "#", "# löses upp")
@@ -98,7 +99,7 @@ FORMATS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     ),
     "secret": ("secret", SECRET, of_secret),
     "page token": ("token", TOKEN, read_token),
-    "seeds": ("seeds", ADDRESSES, lambda file: settings.read_addresses(plain_text(file.read_bytes().decode()))),
+    "seeds": ("seeds", ADDRESSES, lambda file: read_addresses(plain_text(file.read_bytes().decode()))),
 }
 
 

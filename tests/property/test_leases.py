@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from mirror.herd.leases import (
+from mirror.p2p.coordination.leases import (
     AGAIN_S,
     DONE_S,
     DOUBTED_S,
@@ -19,7 +19,7 @@ from mirror.herd.leases import (
     STRANDED_S,
     Leases,
 )
-from mirror.herd.messages import (
+from mirror.p2p.coordination.messages import (
     Claim,
     Closed,
     End,

@@ -25,21 +25,21 @@ from hypothesis import strategies as st
 from starlette.datastructures import Headers
 
 from gossip import Config, Node
-from mirror.access.admission import Admission, Switched
-from mirror.access.authorization import Authorization
-from mirror.access.policy import Authorize, Policy, RegistryPolicy
-from mirror.access.provenance import Provenance
-from mirror.cluster.keys import group_of
-from mirror.cluster.members import Holder, Target
-from mirror.cluster.protection_exchange import ProtectionExchange
-from mirror.content.source import Content, FirstOf, MemoryBody, Request, read_all
-from mirror.errors import NotFoundError, RefusedError, SourceError
-from mirror.jobs.proofs import Proofs
-from mirror.jobs.public import PublicSource
-from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
-from mirror.peers.ranking import PeerRanking
-from mirror.peers.source import Peers
-from mirror.registry.request import read_path, read_request
+from mirror.ci.proofs import Proofs
+from mirror.ci.public import PublicSource
+from mirror.core.content.source import Content, FirstOf, MemoryBody, Request, read_all
+from mirror.core.errors import NotFoundError, RefusedError, SourceError
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
+from mirror.p2p.cluster.keys import group_of
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.cluster.protection_exchange import ProtectionExchange
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import Peers
+from mirror.pull.admission import Admission, Switched
+from mirror.pull.authorization import Authorization
+from mirror.pull.oci_api.request import read_path, read_request
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy
+from mirror.pull.provenance import Provenance
 
 CORP, PORT, OPEN, EVIL = "registry.corp", "registry.corp:5000", "open.example", "evil.example"
 ALICE, BOB, NOBODY = "Basic alice", "Basic bob", None

@@ -14,14 +14,14 @@ from itertools import product
 import pytest
 
 from gossip import Config, Node
-from mirror.access.authorization import Authorization
-from mirror.access.policy import Authorize, Policy, RegistryPolicy, Unreachable
-from mirror.content.listings import ListingRequest
-from mirror.content.source import Content, FirstOf, MemoryBody, Request
-from mirror.errors import SourceError, UnavailableError
-from mirror.jobs.proofs import Proofs
-from mirror.jobs.public import PublicSource
-from mirror.oci import ACCEPT, OCI_MANIFEST, Descriptor, Digest, Kind, Repository, Tag
+from mirror.ci.proofs import Proofs
+from mirror.ci.public import PublicSource
+from mirror.core.content.listings import ListingRequest
+from mirror.core.content.source import Content, FirstOf, MemoryBody, Request
+from mirror.core.errors import SourceError, UnavailableError
+from mirror.core.oci import ACCEPT, OCI_MANIFEST, Descriptor, Digest, Kind, Repository, Tag
+from mirror.pull.authorization import Authorization
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Unreachable
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.fakes import FakeStore

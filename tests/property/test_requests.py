@@ -9,9 +9,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from mirror.observability.metrics import Metrics
-from mirror.oci import ByteRange, Digest, InvalidReferenceError, Repository, parse_image_name, parse_reference
-from mirror.registry.endpoints import create_registry
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import ByteRange, Digest, InvalidReferenceError, Repository, parse_image_name, parse_reference
+from mirror.pull.oci_api.endpoints import create_registry
 from tests.fuzz.request_law import DATA, DIGEST, Checked, hold
 from tests.serving import HOST, serving
 

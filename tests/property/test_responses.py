@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.http1.response import exchange
+from mirror.core.http_client.response import exchange
 from mirror.upstream.connecting import HEAD_BYTES_MAX
 
 

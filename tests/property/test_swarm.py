@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.swarm.downloading import (
+from mirror.core.content.piece_state import Arrival, Pieces, Wanted
+from mirror.p2p.pieces.download_policy import (
     CONTACTS_MAX,
     DOWNLOADS_MAX,
     OFFER_S,
@@ -20,8 +21,7 @@ from mirror.swarm.downloading import (
     Downloader,
     Pace,
 )
-from mirror.swarm.pieces import Arrival, Pieces, Wanted
-from mirror.swarm.uploading import UPLOADS_MAX, Full, Nothing, Upload, Uploader
+from mirror.p2p.pieces.upload_policy import UPLOADS_MAX, Full, Nothing, Upload, Uploader
 
 SEEDS = range(20)
 PIECE_BYTES = 100

@@ -17,12 +17,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.cluster.keys import Use, content_key, group_of
-from mirror.cluster.tags import ClusterTags
-from mirror.content.source import Content, MemoryBody, Request, read_all
-from mirror.disk import DiskGuard, Space
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
+from mirror.core.content.source import Content, MemoryBody, Request, read_all
+from mirror.core.disk import DiskGuard, Space
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
+from mirror.p2p.cluster.keys import Use, content_key, group_of
+from mirror.p2p.cluster.tags import ClusterTags
 from mirror.push import blobs, catalog, directory, expiry
 from mirror.push.catalog import Name, object_key
 from mirror.push.directory import Directory

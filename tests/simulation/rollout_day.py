@@ -21,12 +21,12 @@ import random
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
-from mirror.cluster.keys import Use, content_key, group_of
-from mirror.cluster.uses import PLATFORM, ClusterUses
-from mirror.oci import Digest, parse_image_name
+from mirror.core.oci import Digest, parse_image_name
+from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
+from mirror.p2p.cluster.keys import Use, content_key, group_of
 from mirror.prefetch.following import Following
+from mirror.prefetch.jobs import Wishes
 from mirror.prefetch.staging import STAGED_S
-from mirror.prefetch.wish import Wishes
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.cluster.keys import UseWord, content_key
-from mirror.cluster.uses import ClusterUses
-from mirror.oci import Digest
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import ClusterUses
+from mirror.p2p.cluster.keys import UseWord, content_key
 from mirror.prefetch.automatic import COPIES_S
 from mirror.prefetch.copies import Copies
 from tests.repetitions import first_in_ci

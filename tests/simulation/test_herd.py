@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.herd.plan import Plan
+from mirror.p2p.coordination.plan import Plan
 from tests.benchmark.herd_simulation import SCENES, Options, Scene, play
 from tests.repetitions import first_in_ci
 from tests.simulated_time import run

@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import pytest
 
-from mirror.errors import SourceError, UnavailableError
-from mirror.oci import Digest, Repository, Tag
+from mirror.core.errors import SourceError, UnavailableError
+from mirror.core.oci import Digest, Repository, Tag
 from mirror.push import expiry
 from mirror.push.catalog import Name
 from mirror.push.files import NoSpaceError

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 import pytest
 
-from mirror.content.listings import ListingRequest
-from mirror.content.source import Request, read_all
-from mirror.errors import NotFoundError
-from mirror.oci import Digest, Kind, Repository, Tag
+from mirror.core.content.listings import ListingRequest
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push.catalog import Name
 from mirror.push.manifests import Manifest
 from tests import simulated_time

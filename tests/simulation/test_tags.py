@@ -19,16 +19,16 @@ from types import ModuleType
 import pytest
 
 from gossip.state.index import Index
-from mirror.access.authorization import Authorization
-from mirror.access.policy import Deleted, Policy, RegistryPolicy
-from mirror.access.tags import RENEWAL_S, Tags
-from mirror.cluster.advertised import Advertised
-from mirror.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
-from mirror.cluster.tag_notes import TagNotes
-from mirror.cluster.tags import ClusterTags
-from mirror.content.source import Request
-from mirror.errors import NotFoundError, RefusedError, SourceError, UnavailableError
-from mirror.oci import Descriptor, Digest, Kind, Repository, Tag
+from mirror.core.content.source import Request
+from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
+from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
+from mirror.p2p.cluster.advertisement_limit import Advertised
+from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.tag_notes import TagNotes
+from mirror.p2p.cluster.tags import ClusterTags
+from mirror.pull.authorization import Authorization
+from mirror.pull.policy import Deleted, Policy, RegistryPolicy
+from mirror.pull.tag_resolution import RENEWAL_S, Tags
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet
 from mirror.stores.containerd.labels import SAME_PULL_S
 from mirror.stores.notes import Arrival

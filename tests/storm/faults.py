@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from pathlib import Path
 from random import Random
 
-from mirror.peers.quarantine import COMMIT_S
+from mirror.p2p.peers.quarantine import COMMIT_S
 from tests.integration.agents import PEER_PORT, PUBLISH_PORT, ROUTER_PORT, Agent
 from tests.lab import PullError
 from tests.lab.control_group import can_limit, task_limit

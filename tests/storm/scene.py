@@ -70,7 +70,7 @@ def _with_eager_ranges(code: Path, copy: Path) -> Path:
         shutil.copytree(code / package, copy / package, ignore=shutil.ignore_patterns("__pycache__"))
     for name, value in EAGER_RANGES.items():
         *module, constant = name.split(".")
-        set_constant(copy.joinpath(*module).with_suffix(".py"), constant, value)
+        set_constant(copy, constant, value, "/".join(module) + ".py")
     return copy
 
 

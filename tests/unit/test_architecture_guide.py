@@ -12,7 +12,7 @@ GUIDE = ROOT / "docs" / "architecture.md"
 def modules_named() -> set[str]:
     """The names in backquotes in the lines that begin with "Modules" and go on until an empty line."""
     paragraphs = re.findall(r"^Modules:.*?(?=\n\n|\Z)", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
-    return {name for paragraph in paragraphs for name in re.findall(r"`([a-z_.]+)`", paragraph)}
+    return {name for paragraph in paragraphs for name in re.findall(r"`([a-z0-9_.]+)`", paragraph)}
 
 
 def exists(name: str) -> bool:

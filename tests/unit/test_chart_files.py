@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 import yaml
 
-from mirror.settings.settings import Settings
+from mirror.config.settings.settings import Settings
 from tests.k8s.render_manifests import MANIFESTS, VALUES
 from tests.k8s.tools import CHART, ROOT
 

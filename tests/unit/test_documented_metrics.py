@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossip import Counters, Gauges
-from mirror.observability.gossip_metrics import COUNTERS, GAUGES
+from mirror.core.observability.gossip_metrics import COUNTERS, GAUGES
 from tests.exported import PAGE, PROCESS, TABLE, Exported, documented, exported, labels_named_in, metrics_named_in
 
 CHART = Path(__file__).parent.parent.parent / "k8s" / "chart"

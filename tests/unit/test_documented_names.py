@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from mirror.settings.registry_table import PLACE_KEYS, POLICY_KEYS
-from mirror.settings.settings import Settings
+from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from mirror.config.settings.settings import Settings
 from tests.commands_page import PAGE as COMMANDS_PAGE
 from tests.commands_page import commands, table
 from tests.exported import exported
@@ -143,7 +143,7 @@ def test_the_reader_of_commands_finds_what_is_there() -> None:
 
 
 def test_every_finding_of_the_doctor_is_explained() -> None:
-    sources = "".join(path.read_text() for path in (ROOT / "mirror" / "doctor").glob("*.py"))
+    sources = "".join(path.read_text() for path in (ROOT / "mirror" / "admin" / "doctor").glob("*.py"))
     section = (ROOT / "docs" / "doctor.md").read_text().partition("## Findings")[2]
     listed = [
         name for row in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)

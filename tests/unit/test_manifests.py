@@ -12,8 +12,8 @@ from typing import Final
 import pytest
 
 from mirror.cli import make_parser
-from mirror.installation.units import unit_texts
-from mirror.settings.settings import ENVIRONMENT_PREFIX, Settings, load
+from mirror.config.installation.units import unit_texts
+from mirror.config.settings.settings import ENVIRONMENT_PREFIX, Settings, load
 from mirror.version import installed_version
 
 ROOT: Final = Path(__file__).parent.parent.parent

@@ -14,8 +14,8 @@ import socket
 import aiohttp
 import pytest
 
-from mirror.server.asgi_extensions import ZERO_COPY_SEND
-from mirror.server.sendfile import WINDOW_BYTES
+from mirror.core.http_server.asgi_extensions import ZERO_COPY_SEND
+from mirror.core.http_server.sendfile import WINDOW_BYTES
 from tests.serving import serving
 from tests.test_architecture import ROOT, modules
 

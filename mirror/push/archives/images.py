@@ -17,10 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from mirror.content.image_objects import NESTING_MAX
-from mirror.content.platforms import platform_of
-from mirror.disk import DiskGuard
-from mirror.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind, check_json_size
+from mirror.core.content.image_objects import NESTING_MAX
+from mirror.core.content.platforms import platform_of
+from mirror.core.disk import DiskGuard
+from mirror.core.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind, check_json_size
 from mirror.push.archives import limits
 from mirror.push.archives.compression import MAGIC_BYTES, compression_of, decompressed
 from mirror.push.archives.limits import ArchiveError, Budget, LimitError

@@ -16,7 +16,7 @@ from mirror.push.archives.temporary_copy import TemporaryCopy
 if TYPE_CHECKING:
     from contextlib import ExitStack
 
-    from mirror.disk import DiskGuard
+    from mirror.core.disk import DiskGuard
 
 
 class Tar:

@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
-from mirror.error_words import in_words
+from mirror.core.error_text import in_words
 from mirror.push.archives.limits import COPY_BYTES, ArchiveError, LimitError
 
 if TYPE_CHECKING:
-    from mirror.disk import DiskGuard
+    from mirror.core.disk import DiskGuard
 
 TRAILER_BYTES_MAX: Final = 16 * 1024 * 1024
 _ADVICE: Final = "load it from an uncompressed file, which needs no copy"

@@ -6,7 +6,7 @@ import json
 import tarfile
 from typing import IO, TYPE_CHECKING, Any
 
-from mirror.oci import OCI_INDEX, Digest
+from mirror.core.oci import OCI_INDEX, Digest
 from mirror.push.archives.images import NAME, REFERENCE, SUBJECT, blob_path
 from mirror.push.archives.limits import COPY_BYTES, ArchiveError
 

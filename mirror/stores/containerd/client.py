@@ -14,11 +14,11 @@ import grpc
 import grpc.aio
 from google.protobuf.empty_pb2 import Empty
 
-from mirror import released
-from mirror.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.error_words import in_words
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, InvalidReferenceError
+from mirror.compat import released
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, InvalidReferenceError
 from mirror.stores.containerd.api.content_pb2 import (
     COMMIT,
     STAT,

@@ -12,8 +12,8 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from mirror.content.threads import in_thread_or_here
-from mirror.errors import UnavailableError
+from mirror.core.errors import UnavailableError
+from mirror.core.threads import in_thread_or_here
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from asyncinotify import Inotify, Mask
 
-from mirror import released
-from mirror.content.threads import in_thread, in_thread_or_here
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import Digest
+from mirror.compat import released
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import Digest
+from mirror.core.threads import in_thread, in_thread_or_here
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.blob_files import (
     closed_on_failure,

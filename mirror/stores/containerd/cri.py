@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import grpc
 import grpc.aio
 
-from mirror.error_words import in_words
-from mirror.errors import UnavailableError
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api.runtime_pb2 import (
     AuthConfig,
     ImageSpec,

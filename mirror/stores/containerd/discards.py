@@ -15,8 +15,8 @@ from collections import OrderedDict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import SourceError
-from mirror.oci import DOCKER_MANIFEST, OCI_MANIFEST, manifest_media_type
+from mirror.core.errors import SourceError
+from mirror.core.oci import DOCKER_MANIFEST, OCI_MANIFEST, manifest_media_type
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import NoReturn
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.stores import StoreEvent
     from mirror.stores.containerd.content import ContentDirectory
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 
 def find_ingest(content_dir: Path, digest: Digest) -> Path | None:

@@ -10,7 +10,7 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.oci import Digest, InvalidReferenceError
+from mirror.core.oci import Digest, InvalidReferenceError
 from mirror.stores.containerd.names import SOURCE_LABEL
 from mirror.stores.notes import Arrival
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from mirror.errors import UnavailableError
+from mirror.core.errors import UnavailableError
 from mirror.stores import ContentRemoved, TagRemoved, TagSet
 from mirror.stores.containerd.connection import connect
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import NoReturn
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.stores import StoreEvent
     from mirror.stores.containerd.connection import Absence
     from mirror.stores.containerd.content import ContentDirectory

@@ -15,9 +15,9 @@ from contextlib import aclosing, suppress
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final
 
-from mirror import released
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, InvalidReferenceError, Repository, Tag
+from mirror.compat import released
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, InvalidReferenceError, Repository, Tag
 from mirror.stores.containerd.connection import connect
 from mirror.stores.origins import read_names
 from mirror.stores.tags import TagName, TagRecord, changes

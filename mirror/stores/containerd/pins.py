@@ -24,10 +24,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror import released
-from mirror.content.threads import in_thread
-from mirror.disk import UNLIMITED, Disk, DiskGuard, Share
-from mirror.errors import NotFoundError, UnavailableError
+from mirror.compat import released
+from mirror.core.disk import UNLIMITED, Disk, DiskGuard, Share
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.threads import in_thread
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import VANISHED_MAX, Discards
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import NoReturn
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
     from mirror.stores import StoreEvent
     from mirror.stores.containerd.client import Containerd
     from mirror.stores.containerd.connection import Absence

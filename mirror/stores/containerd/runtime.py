@@ -10,8 +10,8 @@ import grpc
 import grpc.aio
 from google.protobuf.empty_pb2 import Empty
 
-from mirror.error_words import in_words
-from mirror.errors import UnavailableError
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api.runtime_pb2 import ImageSpec, PullImageRequest, PullImageResponse, VersionResponse
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mirror import released
-from mirror.content.source import Content, FileBody, part_in_memory
-from mirror.content.threads import in_thread
-from mirror.errors import CorruptError, NotFoundError, UnavailableError
-from mirror.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
+from mirror.compat import released
+from mirror.core.content.source import Content, FileBody, part_in_memory
+from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
+from mirror.core.threads import in_thread
 from mirror.stores.blob_files import closed_on_failure
 from mirror.stores.containerd import labels
 from mirror.stores.containerd.connection import Absence, connect
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
     from typing import Never
 
-    from mirror.content.source import Request
-    from mirror.disk import DiskGuard, Share
-    from mirror.oci import Repository
+    from mirror.core.content.source import Request
+    from mirror.core.disk import DiskGuard, Share
+    from mirror.core.oci import Repository
     from mirror.stores import Ingest, StoreEvent, TagSet
     from mirror.stores.notes import Arrival
 

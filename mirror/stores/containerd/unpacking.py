@@ -22,8 +22,8 @@ import grpc
 import grpc.aio
 from google.protobuf.empty_pb2 import Empty
 
-from mirror.error_words import in_words
-from mirror.errors import UnavailableError
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api import leases_pb2, types_pb2
 from mirror.stores.containerd.api import unpacking_pb2 as api
 from mirror.stores.containerd.api.introspection_pb2 import PluginsRequest, PluginsResponse
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from mirror.oci import Descriptor, Digest
+    from mirror.core.oci import Descriptor, Digest
 
 Reply = TypeVar("Reply", bound="Message")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mirror import released
-from mirror.errors import UnavailableError
+from mirror.compat import released
+from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import Discards
 from mirror.stores.containerd.pins import LEASE

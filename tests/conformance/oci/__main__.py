@@ -24,7 +24,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
-from mirror.oci import SMALL_BYTES_MAX, Repository
+from mirror.core.oci import SMALL_BYTES_MAX, Repository
 from tests.conformance.oci import pushing
 from tests.conformance.oci.naming import LOOPBACK, REGISTRY
 from tests.conformance.oci.published import Published, published

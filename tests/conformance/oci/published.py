@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
 
 EMPTY_TYPE: Final = "application/vnd.oci.empty.v1+json"
 CONFIG_TYPE: Final = "application/vnd.oci.image.config.v1+json"

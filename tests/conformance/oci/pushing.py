@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from gossip import ClusterSecret
-from mirror.demo.scene import running_agents
+from mirror.commands.demo.scene import running_agents
 from mirror.push.token import PushTokens
 from tests.conformance.oci.suite import build_suite, read_outcomes
 from tests.lab.process import run

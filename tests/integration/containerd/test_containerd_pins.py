@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.disk import Share
-from mirror.errors import UnavailableError
-from mirror.oci import Digest
+from mirror.core.disk import Share
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, pins, unpinned
 from mirror.stores.containerd.connection import connect

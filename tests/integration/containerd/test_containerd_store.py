@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.content.source import Request, read_all
-from mirror.errors import NotFoundError
-from mirror.oci import Digest, Kind, Repository, Tag
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.containerd.client import Containerd

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.errors import UnavailableError
-from mirror.oci import Digest
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest
 from mirror.stores.containerd.client import NewContent, connect
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from mirror.doctor.unpacking import has_igzip
-from mirror.runtimes.containerd import ConfigureOptions, configure
-from mirror.runtimes.containerd_config import Effective, effective, load
-from mirror.runtimes.containerd_drop_in import disable, enable
+from mirror.admin.doctor.unpacking import has_igzip
+from mirror.config.runtimes.containerd import ConfigureOptions, configure
+from mirror.config.runtimes.containerd_config import Effective, effective, load
+from mirror.config.runtimes.containerd_drop_in import disable, enable
 from tests.integration.agents import COMMAND, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met, all_see, start_agents
 from tests.integration.diagnose.doctor import doctor
 from tests.lab import Lab, Node

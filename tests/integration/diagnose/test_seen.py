@@ -7,9 +7,9 @@ from pathlib import Path
 
 import aiohttp
 
-from mirror.demo.client import pull
-from mirror.demo.scene import REPOSITORY, TAG, DemoRegistry, build_demo_image, running_agents
-from mirror.peers.headers import ID_HEADER
+from mirror.commands.demo.client import pull
+from mirror.commands.demo.scene import REPOSITORY, TAG, DemoRegistry, build_demo_image, running_agents
+from mirror.p2p.peers.headers import ID_HEADER
 from tests.integration.agents import all_see
 from tests.unwatched import Unwatched
 

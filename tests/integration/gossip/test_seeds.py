@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from gossip import Node
-from mirror.seeds.bootstrap import Bootstrap
+from mirror.p2p.discovery.bootstrap import Bootstrap
 from tests.integration.gossip.nodes import configs, listens_to
 from tests.serving import answering, scripted
 from tests.waiting import until

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.cluster.advertised import ELEMENTS_MAX
+from mirror.p2p.cluster.advertisement_limit import ELEMENTS_MAX
 from tests.integration.agents import Agent
 from tests.lab import Lab, Node
 from tests.lab.control_group import can_limit, cpu_s, cpu_share

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from mirror.settings import store_choice
-from mirror.settings.settings import Settings
-from mirror.settings.store_choice import choose_store
+from mirror.config.settings import store_choice
+from mirror.config.settings.settings import Settings
+from mirror.config.settings.store_choice import choose_store
 from tests.integration.agents import READY_TIMEOUT_S, Agent
 from tests.lab import Lab
 from tests.lab.process import CommandError

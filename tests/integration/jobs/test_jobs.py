@@ -14,8 +14,8 @@ import aiohttp
 import pytest
 
 from gossip import ClusterSecret
-from mirror.jobs.downloads import DOWNLOADS_MAX
-from mirror.oci import ACCEPT, Digest
+from mirror.ci.downloads import DOWNLOADS_MAX
+from mirror.core.oci import ACCEPT, Digest
 from mirror.push.token import PushTokens
 from tests.integration.agents import (
     MIRROR_PORT,

@@ -17,7 +17,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from mirror.oci import ACCEPT
+from mirror.core.oci import ACCEPT
 from tests.integration.agents import CLIENT_PORT, MIRROR_PORT, ROOT, ROUTER_PORT, Agent, all_agree
 from tests.integration.ordinary import OrdinaryCluster, ordinary_cluster
 from tests.lab import Image, Lab, Node

@@ -7,7 +7,7 @@ import json
 import tarfile
 from pathlib import Path
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.images import HERE
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 import pytest
 import pytest_asyncio
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_see
 from tests.integration.bad_machine import BadMachine
 from tests.integration.bad_server import FAULTS, NAME

@@ -11,7 +11,7 @@ from itertools import product
 
 import pytest
 
-from mirror.access.policy import TAG_MOMENT_S
+from mirror.pull.policy import TAG_MOMENT_S
 from tests.integration.ordinary import NO_MIRROR, ordinary_cluster
 from tests.lab import PullError
 from tests.lab.failing_server import FAILURES

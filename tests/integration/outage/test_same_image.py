@@ -22,8 +22,8 @@ from pathlib import Path
 
 import pytest
 
-from mirror.access.policy import TAG_MOMENT_S
-from mirror.upstream.names import FRESH_S
+from mirror.pull.policy import TAG_MOMENT_S
+from mirror.upstream.dns import FRESH_S
 from tests.integration.agents import ROUTER_PORT, SECRET, Agent, all_met
 from tests.integration.install.machines import SKVALLER
 from tests.lab import Lab, Node, PullError, Registry, require

@@ -9,9 +9,9 @@ from contextlib import suppress
 
 import pytest
 
-from mirror.access.policy import TAG_MOMENT_S
-from mirror.cluster.tag_notes import INTERVAL_S
-from mirror.oci import Digest
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.tag_notes import INTERVAL_S
+from mirror.pull.policy import TAG_MOMENT_S
 from mirror.stores.containerd.labels import SAME_PULL_S
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_met, all_see, start_agents
 from tests.integration.outage.archive import Archive

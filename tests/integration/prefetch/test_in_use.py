@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from mirror.cluster.keys import Use
+from mirror.p2p.cluster.keys import Use
 from mirror.prefetch import in_use
 from mirror.prefetch.in_use import ImagesInUse
 from tests.lab import Lab

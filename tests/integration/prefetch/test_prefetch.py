@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mirror.prefetch.rollout import TOO_OLD
+from mirror.prefetch.cluster_wide import TOO_OLD
 from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see, all_see_image, start_agents
 from tests.integration.prefetch.progress import (
     WITHIN_S,

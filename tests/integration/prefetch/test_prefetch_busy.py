@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from mirror.demo.image_builder import build_image
-from mirror.errors import UnavailableError
-from mirror.oci import Digest
+from mirror.commands.demo.image_builder import build_image
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest
 from mirror.prefetch import layer_unpacking, staging
 from mirror.prefetch.own_client import OwnClient
 from mirror.stores.containerd import client

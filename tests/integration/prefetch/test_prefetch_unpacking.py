@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.demo.image_builder import build_image
-from mirror.oci import parse_image_name
+from mirror.commands.demo.image_builder import build_image
+from mirror.core.oci import parse_image_name
 from mirror.prefetch import staging
+from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.in_use import ImagesInUse
+from mirror.prefetch.jobs import Source, Wish
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pullers import PullFailedError
-from mirror.prefetch.room import percent_used
 from mirror.prefetch.runtime_puller import RuntimePuller, lease_name
-from mirror.prefetch.wish import Source, Wish
 from mirror.stores.containerd import client, unpacking
 from tests.integration.prefetch.progress import WITHIN_S, has, leases, staged
 from tests.integration.prefetch.staging import snapshots, stager_of

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from mirror.peers.quarantine import COMMIT_S
+from mirror.p2p.peers.quarantine import COMMIT_S
 from tests.integration.agents import CLIENT_PORT, start_agents
 from tests.lab import Lab, PullError
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.ports import free_port
 from tests.repetitions import first_in_ci
 from tests.serving import HOST

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.cluster.keys import USE_GROUP, Use, UseWord
+from mirror.p2p.cluster.keys import USE_GROUP, Use, UseWord
 from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, observer
 from tests.lab import Lab
 from tests.lab.pods import create_container, pod, publish_pause

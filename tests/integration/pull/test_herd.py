@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from mirror.cluster.roster import Place, Roster
-from mirror.content import resuming
+from mirror.core.content import resuming
+from mirror.p2p.cluster.rendezvous import Place, Roster
 from tests.integration.agents import Agent, start_agents
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lab.process import run

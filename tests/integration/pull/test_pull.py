@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from mirror.oci import DOCKER_LIST, DOCKER_MANIFEST, manifest_media_type
+from mirror.core.oci import DOCKER_LIST, DOCKER_MANIFEST, manifest_media_type
 from tests.integration.agents import (
     CLIENT_PORT,
     READY_TIMEOUT_S,

@@ -11,10 +11,10 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 import uvloop
 
-from mirror.content.source import Request, read_chunks
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, Kind, Repository
-from mirror.runtimes.existing_hosts import read_hosts
+from mirror.config.runtimes.existing_hosts import read_hosts
+from mirror.core.content.source import Request, read_chunks
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mirror.demo.image_builder import CONFIG, LAYER_TAR
-from mirror.oci import OCI_MANIFEST, Digest, Repository
+from mirror.commands.demo.image_builder import CONFIG, LAYER_TAR
+from mirror.core.oci import OCI_MANIFEST, Digest, Repository
 from tests.integration.agents import all_see, start_agents
 from tests.lab import PullError, olareg
 from tests.lab.fetch_containerd import version

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.integration.agents import CLIENT_PORT, ROUTER_PORT, Agent, all_met
 from tests.integration.oras import programs as oras_directory
 from tests.lab import Lab, Node, PullError, require

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.oci import ACCEPT, Digest
+from mirror.core.oci import ACCEPT, Digest
 from tests.integration.oras import programs as oras_directory
 from tests.lab import Lab, require
 from tests.lab.images import build

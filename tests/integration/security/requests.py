@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-from mirror.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.integration.agents import (
     MIRROR_PORT,
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.integration.agents import (
     READY_TIMEOUT_S,
     Agent,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.integration.agents import Agent, add_job_agent, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start
 from tests.integration.security.requests import ask, registry_that_says_yes

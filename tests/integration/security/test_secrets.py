@@ -8,7 +8,7 @@ import shlex
 
 from aiohttp import web
 
-from mirror.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.benchmark.peer_tls import certificates
 from tests.integration.agents import COMMAND, ROOT, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from mirror.oci import OCI_MANIFEST
+from mirror.core.oci import OCI_MANIFEST
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROUTER_PORT, Agent, all_met, all_see_tag
 from tests.integration.diagnose.doctor import doctor
 from tests.lab import Lab

@@ -18,7 +18,7 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.k8s.cluster.control_plane import API_PORT, SERVICE_ADDRESS, feature_gates
 from tests.lab.images import HERE, Image
 from tests.lab.process import run

@@ -13,10 +13,10 @@ import pytest
 
 from mirror.commands.secret import read_or_make
 from mirror.commands.untaint import remove_taint
-from mirror.seeds.bootstrap import Bootstrap
-from mirror.seeds.election import LEASE_DURATION_S, RENEW_S
-from mirror.seeds.kubernetes import ApiError, KubernetesApi
-from mirror.seeds.lease import LeaseObject
+from mirror.p2p.discovery.bootstrap import Bootstrap
+from mirror.p2p.discovery.election import LEASE_DURATION_S, RENEW_S
+from mirror.p2p.discovery.kubernetes import ApiError, KubernetesApi
+from mirror.p2p.discovery.lease import LeaseObject
 from tests.k8s.cluster.build import kubernetes_version, operators_kinds
 from tests.k8s.render_manifests import MANIFESTS
 from tests.k8s.test_chart import EVERYTHING, umbrella

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from mirror.demo.image_builder import build_image
+from mirror.commands.demo.image_builder import build_image
 from tests.k8s.cluster.nodes import _programs, publish_runnable
 from tests.k8s.cluster.test_nodes import MEGABYTE, START_S_MAX, agent_image, start_cluster  # noqa: F401 - fixtures
 from tests.lab.images import HERE

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 import yaml
 
-from mirror.seeds.election import LEASE_DURATION_S
+from mirror.p2p.discovery.election import LEASE_DURATION_S
 from mirror.version import installed_version
 from tests.integration.prefetch.progress import staged
 from tests.k8s.cluster.build import coredns

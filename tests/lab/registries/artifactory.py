@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 
 class Artifactory(Imitation):

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from mirror.oci import manifest_media_type
+from mirror.core.oci import manifest_media_type
 from tests.lab.registries.imitation import Imitation, refusal
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 
 class GitHub(Imitation):

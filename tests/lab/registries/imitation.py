@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from aiohttp import web
 
-from mirror.oci import ByteRange, Digest, manifest_media_type
+from mirror.core.oci import ByteRange, Digest, manifest_media_type
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

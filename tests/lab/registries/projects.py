@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.lab.registries.imitation import Imitation, part, refusal
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from tests.lab.registries.imitation import Imitation
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 
 class Pulp(Imitation):

@@ -15,7 +15,7 @@ from tests.lab.registries.imitation import Imitation, refusal
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from mirror.oci import Digest
+    from mirror.core.oci import Digest
 
 FETCHING_S = 1.5
 

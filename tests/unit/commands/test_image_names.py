@@ -12,25 +12,25 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from gossip import Config, Node
-from mirror.access.policy import Policy
-from mirror.cluster.index import Cluster
-from mirror.cluster.keys import group_of
-from mirror.content.source import Content, Request
-from mirror.errors import NotFoundError, RefusedError, SourceError, UnavailableError
-from mirror.local_api.control import control_routes
-from mirror.local_api.explain import Explainer
-from mirror.local_api.routes import PREFIX, answer_explain, create_local_api
-from mirror.local_api.views import Views
-from mirror.observability.journal import Journal
-from mirror.observability.metrics import Metrics
-from mirror.oci import Descriptor, Digest
-from mirror.peers.ranking import PeerRanking
-from mirror.settings.settings import load
+from mirror.admin.api.control import control_routes
+from mirror.admin.api.explain import Explainer
+from mirror.admin.api.routes import PREFIX, answer_explain, create_local_api
+from mirror.admin.api.views import Views
+from mirror.config.settings.settings import load
+from mirror.core.content.source import Content, Request
+from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
+from mirror.core.observability.journal import Journal
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import Descriptor, Digest
+from mirror.p2p.cluster.index import Cluster
+from mirror.p2p.cluster.keys import group_of
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.transfers.single_flight import Transfers
+from mirror.p2p.transfers.spool import Spool
+from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
-from mirror.transfers.single_flight import Transfers
-from mirror.transfers.spool import Spool
 from tests.serving import serving
-from tests.unit.local_api.test_views import DIGEST, hold, run
+from tests.unit.admin.api.test_views import DIGEST, hold, run
 
 
 class Nothing:

@@ -50,7 +50,7 @@ def test_an_agent_loads_what_it_may_never_need_only_when_it_does() -> None:
 import sys, mirror.cli, mirror.app, mirror.stores.containerd, mirror.stores.oci_layout
 mirror.cli.make_parser(agent_only=True)
 print(*({name.partition(".")[0] for name in sys.modules} & {"aiohttp", "grpc", "google", "rich", "cryptography"}))
-print(*sorted(name for name in sys.modules if name.startswith(("mirror.commands.", "mirror.demo", "mirror.doctor"))))
+print(*sorted(name for name in sys.modules if name.startswith(("mirror.commands.", "mirror.admin.doctor"))))
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     modules = ("about", "flags", "loading", "overview", "parser", "serve")

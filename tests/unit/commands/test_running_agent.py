@@ -11,7 +11,7 @@ from pathlib import Path
 
 import aiohttp
 
-from mirror.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.lab.process import run
 from tests.ports import free_port
 from tests.serving import HOST, Heard, answering, scripted

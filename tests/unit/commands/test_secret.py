@@ -7,8 +7,8 @@ import base64
 from typing import Any
 
 from mirror.commands.secret import read_or_make
-from mirror.seeds.kubernetes import ConflictError, KubernetesApi, MissingError
-from mirror.seeds.lease import LeaseObject
+from mirror.p2p.discovery.kubernetes import ConflictError, KubernetesApi, MissingError
+from mirror.p2p.discovery.lease import LeaseObject
 
 
 class FakeApi(KubernetesApi):

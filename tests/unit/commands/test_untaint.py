@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from mirror.commands.untaint import _is_warm, remove_taint
-from mirror.seeds.kubernetes import KubernetesApi
+from mirror.p2p.discovery.kubernetes import KubernetesApi
 from tests.ports import free_port
 from tests.serving import serving
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from gossip import Member
 from gossip.counters import Gauges
 from gossip.state.or_set import Epoch
-from mirror.cluster.keys import group_of
-from mirror.cluster.uses import PLATFORM
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.keys import group_of
 
 
 @dataclass

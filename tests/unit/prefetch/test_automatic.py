@@ -8,14 +8,15 @@ from dataclasses import replace
 
 import pytest
 
-from mirror.cluster.keys import Use, UseWord, content_key
-from mirror.cluster.uses import ClusterUses
-from mirror.errors import NotFoundError
-from mirror.oci import Digest
-from mirror.prefetch import automatic, copies, joining
+from mirror.config.settings.settings import Settings
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import ClusterUses
+from mirror.p2p.cluster.keys import Use, UseWord, content_key
+from mirror.prefetch import automatic, copies
+from mirror.prefetch import new_node as joining
 from mirror.prefetch.automatic import Automatic
-from mirror.prefetch.wish import Source, State, Wishes
-from mirror.settings.settings import Settings
+from mirror.prefetch.jobs import Source, State, Wishes
 from tests.unit.prefetch.shared_cluster import SharedCluster
 from tests.waiting import until
 

@@ -7,7 +7,7 @@ import time
 
 from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
-from mirror.prefetch.wish import State, Wishes
+from mirror.prefetch.jobs import State, Wishes
 from tests.waiting import until
 
 WITHIN_S = 5.0

@@ -7,8 +7,8 @@ import json
 
 import pytest
 
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, Tag, parse_image_name
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.prefetch.containerd_layers import chain_ids, put_layers
 from mirror.prefetch.own_client import Manifest
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.cluster.keys import UseWord, content_key
-from mirror.cluster.roster import Place
-from mirror.cluster.uses import ClusterUses
-from mirror.oci import Digest
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import ClusterUses
+from mirror.p2p.cluster.keys import UseWord, content_key
+from mirror.p2p.cluster.rendezvous import Place
 from mirror.prefetch.copies import AGAIN_S, PATIENCE_S, TURN_S, TURNS_MAX, Copies, Shortages, Spread
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 

@@ -8,7 +8,7 @@ import logging
 
 import pytest
 
-from mirror.oci import Repository
+from mirror.core.oci import Repository
 from mirror.prefetch.credentials import Login, find_login
 
 APP = Repository("registry.test:5000", "team/app")

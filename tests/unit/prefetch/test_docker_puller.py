@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.cluster.keys import Use
-from mirror.oci import Digest
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.keys import Use
 from mirror.prefetch.docker_puller import reason, use_of
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")

@@ -8,20 +8,21 @@ from dataclasses import replace
 
 import pytest
 
-from mirror.cluster import updates
-from mirror.cluster.keys import content_key
-from mirror.cluster.roster import Place, Roster
-from mirror.cluster.updates import ClusterUpdates, Update
-from mirror.cluster.uses import PLATFORM, ClusterUses
-from mirror.content.source import Request
-from mirror.errors import NotFoundError
-from mirror.herd.messages import Part
-from mirror.oci import Digest, Kind, parse_image_name
-from mirror.prefetch import following, guesses
+from mirror.config.settings.repository_patterns import read_repositories
+from mirror.core.content.source import Request
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Kind, parse_image_name
+from mirror.p2p.cluster import image_updates as updates
+from mirror.p2p.cluster.image_updates import ClusterUpdates, Update
+from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
+from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.coordination.messages import Part
+from mirror.prefetch import following
+from mirror.prefetch import predictions as guesses
 from mirror.prefetch.following import Following
+from mirror.prefetch.jobs import Wishes
 from mirror.prefetch.leaders import Leaders
-from mirror.prefetch.wish import Wishes
-from mirror.settings.repository_patterns import read_repositories
 from tests.simulation.rollout_day import image
 from tests.unit.prefetch.shared_cluster import SharedCluster
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.cluster.keys import Use
-from mirror.oci import Digest
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.keys import Use
 from mirror.prefetch.in_use import LOOK_S_MIN, SETTLE_S, ImagesInUse, found_here, uses
 from mirror.stores.containerd.api.images_pb2 import Image
 from mirror.stores.containerd.cri import Container

@@ -6,16 +6,16 @@ import asyncio
 
 import pytest
 
-from mirror.content.source import Request
-from mirror.disk import Disk, DiskGuard, Space
-from mirror.oci import OCI_MANIFEST, Descriptor, Kind, parse_image_name
+from mirror.core.content.source import Request
+from mirror.core.disk import Disk, DiskGuard, Space
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Kind, parse_image_name
 from mirror.prefetch import pods as pods_module
 from mirror.prefetch import worker as worker_module
+from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
+from mirror.prefetch.jobs import Source, State, Wish
 from mirror.prefetch.pods import RESUME_S, Lookups, PodPulls
-from mirror.prefetch.room import percent_used
-from mirror.prefetch.wish import Source, State, Wish
-from mirror.registry.endpoints import ANSWER_S_MAX
+from mirror.pull.oci_api.endpoints import ANSWER_S_MAX
 from tests.unit.prefetch.test_pods import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene, Staged
 from tests.waiting import until

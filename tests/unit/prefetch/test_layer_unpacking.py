@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from mirror.errors import UnavailableError
-from mirror.oci import Descriptor, Digest
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Descriptor, Digest
 from mirror.prefetch import layer_unpacking
 from mirror.prefetch.job_control import JobControl
 from mirror.stores.containerd.unpacking import Layer, Usage

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
-from mirror.content.platforms import HERE
-from mirror.content.source import Content, MemoryBody
-from mirror.errors import NotFoundError
-from mirror.oci import OCI_MANIFEST, Descriptor, Digest, Repository
+from mirror.core.content.platforms import HERE
+from mirror.core.content.source import Content, MemoryBody
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Repository
 from mirror.prefetch.layers import AGAIN_S, Layers
 
 REPOSITORY = Repository("registry.test", "lib/app")

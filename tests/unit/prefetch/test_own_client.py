@@ -8,13 +8,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from mirror.errors import UnavailableError
-from mirror.oci import OCI_MANIFEST, Digest, parse_image_name
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import OCI_MANIFEST, Digest, parse_image_name
 from mirror.prefetch.credentials import Login
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pods import OWN_CLIENT
 from mirror.prefetch.pullers import PullFailedError
-from mirror.upstream.refusals import REDIRECTED_HEADER
+from mirror.upstream.error_responses import REDIRECTED_HEADER
 
 LAYER = b"0123456789"
 MANIFEST = json.dumps({"mediaType": OCI_MANIFEST, "layers": [{"digest": str(Digest.of(LAYER)), "size": 10}]}).encode()

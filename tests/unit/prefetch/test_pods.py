@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.content.source import Content, MemoryBody, Request
-from mirror.content.trace import ResponseRecord
-from mirror.errors import UnavailableError
-from mirror.oci import OCTET_STREAM, Descriptor, Digest, Kind, Tag, parse_image_name
+from mirror.core.content.source import Content, MemoryBody, Request
+from mirror.core.content.trace import ResponseRecord
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Tag, parse_image_name
 from mirror.prefetch.pods import OWN_CLIENT, QUIET_S, Lookups, PodPulls
 
 OWN = parse_image_name("registry.test/lib/app:v1")

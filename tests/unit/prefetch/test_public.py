@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.access.policy import Authorize, Policy, RegistryPolicy
-from mirror.errors import NotFoundError, RefusedError, UnavailableError
-from mirror.oci import OCI_MANIFEST, Descriptor, Digest, parse_image_name
+from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.prefetch.public import PublicImages
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.upstream.endpoints import Endpoint
 
 IMAGE = parse_image_name("registry.test/lib/app:v1")

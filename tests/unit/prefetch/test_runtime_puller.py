@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc.aio
 import pytest
 
-from mirror.errors import UnavailableError
+from mirror.core.errors import UnavailableError
 from mirror.prefetch.pullers import PullFailedError
 from mirror.prefetch.runtime_puller import RuntimePuller, lease_name, reason
 

@@ -8,13 +8,13 @@ import logging
 
 import pytest
 
-from mirror.content.source import Request
-from mirror.errors import UnavailableError
-from mirror.oci import Kind, parse_image_name
+from mirror.core.content.source import Request
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch import worker as worker_module
 from mirror.prefetch.arrivals import Arrived
+from mirror.prefetch.jobs import Source, State, Wish
 from mirror.prefetch.pullers import PullFailedError
-from mirror.prefetch.wish import Source, State, Wish
 from tests.unit.prefetch.test_pods import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene
 from tests.waiting import until

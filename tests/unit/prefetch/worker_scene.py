@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from mirror.disk import DiskGuard
-from mirror.errors import NotFoundError
-from mirror.oci import Digest
+from mirror.core.disk import DiskGuard
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest
+from mirror.prefetch.jobs import Wishes
 from mirror.prefetch.pods import PodPulls
-from mirror.prefetch.wish import Wishes
 from mirror.prefetch.worker import Surroundings, Worker
 from tests.waiting import until
 

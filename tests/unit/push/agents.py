@@ -15,11 +15,11 @@ from mirror.app.agent import create_agent
 from mirror.app.lifecycle import serve
 from mirror.app.services import create_services
 from mirror.cli import run
-from mirror.live_settings import LiveSettings
-from mirror.observability.metrics import Metrics
-from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest
+from mirror.config.reload import LiveSettings
+from mirror.config.settings.settings import Settings, load
+from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
 from mirror.push.token import PushTokens
-from mirror.settings.settings import Settings, load
 from tests.ports import free_ports
 from tests.waiting import until
 

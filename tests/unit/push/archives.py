@@ -7,8 +7,8 @@ import json
 import random
 import tarfile
 
-from mirror.content.platforms import HERE
-from mirror.oci import OCI_INDEX, OCI_MANIFEST, Digest, manifest_media_type
+from mirror.core.content.platforms import HERE
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest, manifest_media_type
 from mirror.push.archives import read_archive
 from mirror.push.archives.images import NAME
 from mirror.push.variants import OCI_CONFIG

@@ -18,11 +18,12 @@ from aiohttp.test_utils import TestServer
 
 from gossip import ClusterSecret
 from mirror.commands.explain import explanation_lines
-from mirror.oci import Digest
+from mirror.config.settings.settings import load
+from mirror.core.http_server import request_limits
+from mirror.core.oci import Digest
+from mirror.core.options import SettingsError
 from mirror.push import api, blobs, fetcher, names, service, upload
 from mirror.push.token import ANONYMOUS, PushTokens
-from mirror.server import request_limits
-from mirror.settings.settings import SettingsError, load
 from tests.unit.push.agents import APP, agents, descriptor, index, manifest
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ import zlib
 
 import pytest
 
-from mirror.disk import DiskGuard, Space
+from mirror.core.disk import DiskGuard, Space
 from mirror.push.archives import ArchiveError, limits, read_archive
 from mirror.push.archives.compression import zstd
 from mirror.push.archives.temporary_copy import TemporaryCopy

@@ -12,7 +12,7 @@ from contextlib import suppress
 import pytest
 
 from mirror.commands.push_agent import cluster_name
-from mirror.oci import OCI_INDEX, Digest
+from mirror.core.oci import OCI_INDEX, Digest
 from mirror.push.archives import ArchiveError, read_archive
 from mirror.push.archives.compression import zstd
 from mirror.push.archives.images import REFERENCE, SUBJECT

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.content.source import Request
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import Digest, Kind, Repository, Tag
+from mirror.core.content.source import Request
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push import upload as upload_module
 from mirror.push.catalog import Name, Record
 from mirror.push.directory import Directory

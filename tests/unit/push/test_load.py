@@ -17,12 +17,12 @@ import pytest
 from mirror.cli import run
 from mirror.commands.images import image_lines
 from mirror.commands.push_agent import cluster_name
-from mirror.oci import Digest, Kind
+from mirror.config.settings import installed
+from mirror.config.settings.settings import Settings
+from mirror.core.oci import Digest, Kind
 from mirror.push import client, loading
 from mirror.push.archives.images import REFERENCE
 from mirror.push.client import RegistryClient, RegistryError
-from mirror.settings import installed
-from mirror.settings.settings import Settings
 from tests.unit.push.agents import APP, agents, descriptor, manifest
 from tests.unit.push.archives import (
     BASE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import Mock
 
-from mirror.oci import Digest, Repository, Tag
+from mirror.core.oci import Digest, Repository, Tag
 from mirror.push.catalog import Catalog, Name, Record
 from mirror.push.registries_file import _write, keep_registries, read_registries, registries_file
 from tests.unit.push.agents import agents

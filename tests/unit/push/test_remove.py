@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from mirror.admin.api.client import AgentError
 from mirror.commands import remove
 from mirror.commands.remove import select_names
-from mirror.local_api.client import AgentError
 from tests.unit.push.agents import agents
 
 ONE, TWO, THREE = (f"sha256:{digit * 64}" for digit in "123")

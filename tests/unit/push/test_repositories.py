@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from mirror.content import listings
-from mirror.oci import OCI_INDEX, Digest, Repository, Tag
+from mirror.core.content import listings
+from mirror.core.oci import OCI_INDEX, Digest, Repository, Tag
 from mirror.push import api, upload
 from mirror.push.catalog import Name, Record
 from mirror.push.source import Registries

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from gossip import ClusterSecret
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from mirror.push.token import PushTokens
 from tests.ports import free_port
 from tests.unit.push.agents import APP, PORTS

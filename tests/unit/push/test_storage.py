@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from mirror.content.source import Request
-from mirror.disk import DiskGuard, Space
-from mirror.errors import NotFoundError
-from mirror.oci import Digest, Kind, Repository, Tag
+from mirror.core.content.source import Request
+from mirror.core.disk import DiskGuard, Space
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Kind, Repository, Tag
+from mirror.core.options import SettingsError
 from mirror.push import reader, replica
 from mirror.push.catalog import Catalog, Name, Record
 from mirror.push.directory import Directory
 from mirror.push.files import Files, NoSpaceError
-from mirror.settings.settings import SettingsError
 from tests.unit.push.agents import APP, agents, manifest
 from tests.waiting import until
 

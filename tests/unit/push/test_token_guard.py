@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from tests.ports import free_port
 from tests.unit.push.agents import agents
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from mirror.push.variants import Variant, lacking_attestations
 
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 import pytest
 from asyncinotify import Mask
 
-from mirror.errors import NotFoundError, UnavailableError
-from mirror.oci import Digest
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import content
 from mirror.stores.containerd.content import ContentDirectory

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mirror.oci import Digest
+from mirror.core.oci import Digest
 from mirror.stores.containerd.api.content_pb2 import Info
 from mirror.stores.containerd.labels import NOTE_LABEL, write_notes
 

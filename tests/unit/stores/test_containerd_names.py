@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.oci import Digest, Repository, Tag
+from mirror.core.oci import Digest, Repository, Tag
 from mirror.stores import TagRemoved, TagSet
 from mirror.stores.containerd.api.images_pb2 import Image
 from mirror.stores.containerd.names import meanings, read_sources

@@ -18,9 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mirror.app.agent import create_store
-from mirror.disk import Disk, DiskGuard, Share, Space
-from mirror.oci import OCI_INDEX, Digest
-from mirror.settings.settings import load
+from mirror.config.settings.settings import load
+from mirror.core.disk import Disk, DiskGuard, Share, Space
+from mirror.core.oci import OCI_INDEX, Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards
 from mirror.stores.containerd.api.content_pb2 import Info, InfoRequest, InfoResponse

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.content.source import Request, read_all
-from mirror.errors import CorruptError, NotFoundError, UnavailableError
-from mirror.oci import (
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
+from mirror.core.oci import (
     MANIFEST_BYTES_MAX,
     OCI_MANIFEST,
     OCTET_STREAM,

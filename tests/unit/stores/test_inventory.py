@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from mirror.content.platforms import HERE
-from mirror.oci import JSON_VALUES_MAX, Digest
+from mirror.core.content.platforms import HERE
+from mirror.core.oci import JSON_VALUES_MAX, Digest
 from mirror.stores.inventory import take_inventory
 
 OWN = dict(zip(("os", "architecture", "variant"), HERE.split("/"), strict=False))

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from mirror.disk import DiskGuard
-from mirror.oci import Digest
+from mirror.core.disk import DiskGuard
+from mirror.core.oci import Digest
 from mirror.stores.oci_layout import OciLayout
 from tests.unit.stores.test_oci_layout import asked, blobs_on_disk, keep
 

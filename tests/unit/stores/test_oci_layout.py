@@ -18,10 +18,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mirror.content.source import Request, read_all
-from mirror.demo.image_builder import build_image
-from mirror.errors import CorruptError, NotFoundError, UnavailableError
-from mirror.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository, Tag
+from mirror.commands.demo.image_builder import build_image
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
+from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, oci_layout
 from mirror.stores.layout_files import LayoutError
 from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_S, OciLayout
@@ -29,7 +29,7 @@ from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
-    from mirror.oci import Reference
+    from mirror.core.oci import Reference
     from mirror.stores import StoreEvent
 
 REPOSITORY = Repository.parse("registry.example:5000", "team/app")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.oci import Repository
+from mirror.core.oci import Repository
 from mirror.stores.origins import ATTRIBUTE, ORIGINS_BYTES_MAX, note_origins, read_origins
 from tests.attributes import require_attributes
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.oci import OCI_MANIFEST, Digest, Repository
+from mirror.core.oci import OCI_MANIFEST, Digest, Repository
 from mirror.stores import referring
 from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.oci_layout import OciLayout

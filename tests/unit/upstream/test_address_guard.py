@@ -12,9 +12,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from mirror.content.source import Request, read_all
-from mirror.errors import UnavailableError
-from mirror.oci import Digest, Kind, Repository
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.address_guard import AddressGuard, is_refused
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
@@ -91,7 +91,7 @@ async def resolving(monkeypatch: pytest.MonkeyPatch, names: dict[str, str]) -> A
         kind = socket.AF_INET6 if ":" in names[host] else socket.AF_INET
         return [{"hostname": host, "host": names[host], "port": port, "family": kind, "proto": 0, "flags": 0}]
 
-    monkeypatch.setattr("mirror.upstream.names.resolve", resolve)
+    monkeypatch.setattr("mirror.upstream.dns.resolve", resolve)
     yield
 
 

@@ -11,8 +11,8 @@ import pytest
 import trustme
 import uvloop
 
-from mirror.content.http_response import reason
-from mirror.http1.response import GATHER_BYTES
+from mirror.core.content.http_response import reason
+from mirror.core.http_client.response import GATHER_BYTES
 from mirror.upstream import client as client_module
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.client import Client
@@ -204,7 +204,7 @@ async def test_the_next_address_of_a_name_is_tried_when_one_refuses(monkeypatch)
     async def resolve(_host, port, _family):
         return [{"host": host, "port": port, "family": 2} for host in ("127.0.0.2", HOST)]
 
-    monkeypatch.setattr("mirror.upstream.names.resolve", resolve)
+    monkeypatch.setattr("mirror.upstream.dns.resolve", resolve)
     async with keeping() as (url, heard), client_of(url := url.replace(HOST, "cache.test")) as client:
         assert await get(client, url) == b"ok"
     assert f"Host: {url.removeprefix('http://')}\r\n".encode() in heard[0][0]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.content.source import Request, read_all
-from mirror.content.trace import What
-from mirror.errors import SourceError
-from mirror.oci import Digest, Kind, Repository, Tag
+from mirror.core.content.source import Request, read_all
+from mirror.core.content.trace import What
+from mirror.core.errors import SourceError
+from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
 from tests.serving import answering, scripted

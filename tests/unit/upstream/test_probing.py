@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.oci import Tag
-from mirror.upstream.condition import State
-from mirror.upstream.refusals import OutageError
+from mirror.core.oci import Tag
+from mirror.core.registry_state import State
+from mirror.upstream.error_responses import OutageError
 from tests.serving import answering, scripted
 from tests.unit.upstream.test_source import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 

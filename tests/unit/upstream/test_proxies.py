@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.errors import without_credentials
+from mirror.core.errors import without_credentials
 from mirror.upstream.proxies import Proxies
 from mirror.upstream.urls import Url
 

@@ -14,10 +14,10 @@ from itertools import count
 
 import pytest
 
-from mirror.content.resuming import resuming
-from mirror.content.source import Request, read_chunks
-from mirror.errors import UnavailableError
-from mirror.oci import ByteRange, Digest, Kind, Repository
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import Request, read_chunks
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import ByteRange, Digest, Kind, Repository
 from mirror.upstream import ranges
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
@@ -33,7 +33,7 @@ NAME = "registry.test"
 
 @pytest.fixture(autouse=True)
 def no_wall_clock(monkeypatch):
-    monkeypatch.setattr("mirror.content.socket_to_file.to_tick", lambda period_s: period_s)
+    monkeypatch.setattr("mirror.core.content.socket_to_file.to_tick", lambda period_s: period_s)
 
 
 @pytest.fixture(autouse=True)

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 import pytest
 
-from mirror.content import verification
-from mirror.content.listings import ListingRequest
-from mirror.content.source import Request, read_all
-from mirror.errors import CorruptError, RefusedError, UnavailableError
-from mirror.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, Tag
+from mirror.core.content import verification
+from mirror.core.content.listings import ListingRequest
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import CorruptError, RefusedError, UnavailableError
+from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.serving import Heard, Script, answering, scripted

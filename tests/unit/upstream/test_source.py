@@ -16,15 +16,15 @@ from unittest.mock import patch
 import pytest
 import trustme
 
-from mirror.content import verification
-from mirror.content.listings import ListingRequest
-from mirror.content.source import Request, read_all
-from mirror.errors import CorruptError, RefusedError, UnavailableError, UnusableError
-from mirror.oci import JSON_VALUES_MAX, MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
+from mirror.core.content import verification
+from mirror.core.content.listings import ListingRequest
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import CorruptError, RefusedError, UnavailableError, UnusableError
+from mirror.core.oci import JSON_VALUES_MAX, MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
 from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
-from mirror.upstream.refusals import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
+from mirror.upstream.error_responses import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.ports import free_port
 from tests.serving import HOST, Heard, Script, answering, scripted

@@ -1,1 +1,0 @@
-"""Who gets what: the operator's rules, tags, private images."""

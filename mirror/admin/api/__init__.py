@@ -1,0 +1,1 @@
+"""What an agent tells programs on its own machine."""

@@ -1,0 +1,99 @@
+"""Asks the agent of this machine through its local API (`mirror.admin.api.routes`): what commands are made with."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from http.client import HTTPException
+from typing import TYPE_CHECKING, Any, Final
+from urllib.error import HTTPError
+from urllib.parse import urlencode, urlsplit
+from urllib.request import ProxyHandler, Request, build_opener
+
+from mirror.config.settings.installed import SETTINGS_FILE, client_url
+from mirror.core.error_text import in_words
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+ANSWER_S_MAX: Final = 30.0
+ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+
+
+class AgentError(Exception):
+    """The agent did not answer, or answered no; says which and what to do."""
+
+
+class NoAgentError(AgentError):
+    """Nobody answers there; `why` is in a few words."""
+
+    def __init__(self, message: str, why: str = "") -> None:
+        super().__init__(message)
+        self.why = why or message
+
+
+def add_agent_option(parser: argparse.ArgumentParser) -> None:
+    """Declare `--agent`, the URL of the agent's client face."""
+    parser.add_argument(
+        "--agent",
+        type=_agent_url,
+        default=client_url(),
+        metavar="URL",
+        help="the URL of the agent's client port. By default the port comes from "
+        f"SKVALLER_CLIENT_PORT or {SETTINGS_FILE} [default: %(default)s]",
+    )
+
+
+def _agent_url(text: str) -> str:
+    try:
+        address = urlsplit(text)
+        if address.scheme == "http" and address.hostname and address.port != 0 and not address.path.strip("/"):
+            return text
+    except ValueError:  # of the port
+        pass
+    raise argparse.ArgumentTypeError(f"{text!r} is not a URL such as http://127.0.0.1:29990")
+
+
+def ask_agent(url: str, question: str, **query: str) -> Any:
+    """The agent's answer, as JSON. Raises `AgentError`."""
+    return _send("GET", url, f"/-/api/{question}", query, {})
+
+
+def control_agent(
+    url: str, what: str, prove: Callable[[str, str], Mapping[str, str]] | None = None, **query: str
+) -> Any:
+    """Have the agent do something (`mirror.admin.api.control`), or tell how it stands if there is nothing to do.
+
+    `prove` makes headers for a method and a path. The agent's answer, as JSON. Raises `AgentError`.
+    """
+    method, path = "POST" if query else "GET", f"/-/{what}"
+    return _send(method, url, path, query, prove(method, f"{path}?{urlencode(query)}") if prove and query else {})
+
+
+def _send(method: str, url: str, path: str, query: Mapping[str, str], headers: Mapping[str, str]) -> Any:
+    address = url.rstrip("/") + path + (f"?{urlencode(query)}" if query else "")
+    request = Request(address, method=method, headers=dict(headers))  # noqa: S310 - the user's own word for where
+    opener = build_opener(ProxyHandler({}))  # an agent on loopback is never behind a proxy
+    try:
+        with opener.open(request, timeout=ANSWER_S_MAX) as response:
+            return json.loads(response.read(ANSWER_BYTES_MAX))
+    except HTTPError as error:
+        raise AgentError(_reason(error)) from error
+    except OSError as error:
+        cause = getattr(error, "reason", error)
+        why = in_words(cause) if isinstance(cause, OSError) else str(cause)
+        raise NoAgentError(
+            f"no agent answers at {url}: {why}. Is `skvaller serve` "
+            "running on this machine, and is this its client port? If not, name it with --agent",
+            why,
+        ) from error
+    except (ValueError, HTTPException) as error:
+        raise AgentError(f"the server at {url} is not an agent: name the agent's client port with --agent") from error
+
+
+def _reason(error: HTTPError) -> str:
+    with error:
+        try:
+            return str(json.loads(error.read(4096))["error"])
+        except (ValueError, LookupError, TypeError, OSError):
+            return f"{error.url.partition('/-/')[0]} answered {error.code}: is this an agent, and of the same version?"

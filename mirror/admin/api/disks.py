@@ -1,0 +1,36 @@
+"""Reports the agent's directories whose disk is past the limit of the disk guard (`mirror.core.disk`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mirror.config.settings.store_choice import LAYOUT
+from mirror.core.error_text import in_words
+from mirror.core.threads import in_thread
+
+if TYPE_CHECKING:
+    from mirror.admin.api.routes import Answer
+    from mirror.config.settings.settings import Settings
+    from mirror.core.disk import DiskGuard
+
+USEFUL_BYTES_MIN = 1_000_000
+"""With less than this, not even a small layer fits."""
+
+
+def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
+    """`full` has the `setting`, the `directory` and the `reason` of each directory that has no free space."""
+    names = ["spool_dir", *["layout_dir"] * (settings.store == LAYOUT), *["push_dir"] * settings.push]
+
+    def full() -> list[dict[str, str]]:
+        found = []
+        for name in names:
+            try:
+                guard.check(getattr(settings, name), USEFUL_BYTES_MIN)
+            except OSError as error:
+                found.append({"setting": name, "directory": str(getattr(settings, name)), "reason": in_words(error)})
+        return found
+
+    async def answer(_query: object) -> object:
+        return {"full": await in_thread(full)}
+
+    return answer

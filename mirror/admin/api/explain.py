@@ -1,0 +1,379 @@
+"""Explains an image: every object of it, who holds it, and where this node would take it from now, and why.
+
+It asks as an anonymous pull would, with a token if the registry requires one: what a tag means, and for the manifests
+that the image is made of. No other bytes are fetched. A private image is explained as far as the cluster knows it.
+
+Of an index only those manifests are looked into that some node has, or that are for this machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from mirror.core.content.manifest import descriptors
+from mirror.core.content.platforms import HERE, platform_of, preference
+from mirror.core.content.source import FirstOf, Request, read_all
+from mirror.core.errors import NotFoundError, RefusedError, SourceError
+from mirror.core.oci import (
+    ACCEPT,
+    MANIFEST_BYTES_MAX,
+    Digest,
+    Kind,
+    Tag,
+    manifest_media_type,
+)
+from mirror.p2p.cluster.members import Index
+from mirror.p2p.cluster.tag_precedence import Origin
+from mirror.pull.outages.token_servers import rule_text
+from mirror.pull.policy import Refused
+from mirror.pull.tag_resolution import Knowledge, judge_deletion
+from mirror.upstream.challenge import Challenge
+from mirror.upstream.error_responses import TokenServerError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+    from mirror.core.content.source import Content, Source
+    from mirror.core.observability.journal import Entry, Journal
+    from mirror.core.oci import Descriptor, Reference, Repository
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.peers.ranking import PeerRanking
+    from mirror.pull.policy import Policy
+
+    GetToken = Callable[[str, Challenge], Awaitable[str | None]]
+
+T = TypeVar("T")
+PARTS_MAX: Final = 1000
+"""An image that has more objects is explained up to here."""
+CANDIDATES_SHOWN_MAX: Final = 16
+ANSWER_S_MAX: Final = 20.0
+"""For everything; what was not found out by then is told as such."""
+
+_ORIGINS: Final = {
+    Origin.PUSH: "it was pushed",
+    Origin.REGISTRY: "the registry said so",
+    Origin.PULL: "a node pulled it without the agent",
+    Origin.IMPORT: "it was imported",
+    Origin.NAME: "a node gave it this name",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A node that holds an object. `load`: the part of its upload slots that is taken; `remark`: what is against it."""
+
+    name: str
+    zone: str
+    near: bool
+    load: float
+    remark: str = ""
+
+
+@dataclass(slots=True)
+class Part:
+    """One object, and what would become of a request for it.
+
+    `source` is where it would come from: store, transfer, peer (the first candidate) or upstream; aside when the
+    runtime is sent to the registry itself. `holders` is how many nodes have it beside this one, and `candidates` the
+    first of them in the order in which they would be asked. `last` is the last answer that this node's runtime got
+    about it; `error` says why it could not be looked into.
+    """
+
+    role: str
+    digest: str
+    media_type: str
+    size: int | None
+    platform: str = ""
+    source: str = ""
+    why: str = ""
+    holders: int = 0
+    candidates: list[Candidate] = field(default_factory=list)
+    last: Entry | None = None
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Explanation:
+    """An image: what its tag means and who says so, the last answer about the tag, and the objects.
+
+    `protected`: each object is given to those alone whom the registry lets in. `complete` is False when time ran out,
+    or there are more than `PARTS_MAX` objects. `pushed`: the source "upstream" stands for the cluster's own copies.
+    """
+
+    image: str
+    digest: str
+    meaning: str
+    last: Entry | None
+    protected: bool = False
+    parts: list[Part] = field(default_factory=list)
+    complete: bool = True
+    pushed: bool = False
+
+
+class Cluster(Index, Protocol):
+    """Who holds what, and what tags were last known to mean."""
+
+    def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
+        """The digest that some node most recently saw the tag mean."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Explainer:
+    """Explains from what an agent has: its sources, its index, what it thinks of peers, what it answered.
+
+    `trusted` is the index without the holders that are in doubt.
+    """
+
+    store: Source
+    in_flight: Source
+    peers: Source
+    upstream: Source
+    cluster: Cluster
+    trusted: Index
+    ranking: PeerRanking
+    journal: Journal
+    policy: Callable[[], Policy]
+    closed: Callable[[], Mapping[str, str]] = dict
+    """The peers to which the path does not work, each with the reason (`mirror.p2p.peers.probes`)."""
+    knowledge: Knowledge | None = None
+    """All facts about a tag. Without them only its last known digest is reported."""
+    copies: Callable[[Digest], int] = field(default=lambda _: 0)
+    is_pushed: Callable[[str], bool] = field(default=lambda _: False)
+    """Whether the cluster itself is this registry. `upstream` then stands for the nodes that hold its images."""
+    get_token: GetToken | None = None
+    """Gets an anonymous token from the server that a registry's challenge names."""
+
+    async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
+        """Explain an image, or a blob by its digest. Raises `SourceError` when nobody says what its tag means."""
+        if self.get_token is not None:
+            anonymous = replace(self, upstream=_Anonymous(self.upstream, self.get_token), get_token=None)
+            return await anonymous.explain(repository, reference, kind)
+        digest, meaning = await self._meaning(repository, reference)
+        name = f"{repository}@{reference}" if isinstance(reference, Digest) else f"{repository}:{reference}"
+        last = self._last(repository, kind, reference)
+        policy = self.policy()
+        explanation = Explanation(name, str(digest), meaning, last, policy.is_protected(repository.registry))
+        explanation.pushed = self.is_pushed(repository.registry)
+        mirrored = policy.mirrors(repository, reference)
+        try:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                root = Part("manifest" if kind is Kind.MANIFEST else "blob", str(digest), "", None)
+                explanation.complete = await self._walk(explanation.parts, repository, root, mirrored=mirrored)
+        except TimeoutError:
+            explanation.complete = False
+        return explanation
+
+    async def _meaning(self, repository: Repository, reference: Reference) -> tuple[Digest, str]:
+        if isinstance(reference, Digest):
+            return reference, "the name contains the digest"
+        try:
+            descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
+        except SourceError as error:
+            return self._meaning_in_cluster(repository, reference, error)
+        is_pushed = self.is_pushed(repository.registry)
+        return descriptor.digest, "it is the newest push to the cluster" if is_pushed else "the registry says so now"
+
+    def _meaning_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
+        digest = self.cluster.last_known(repository, tag)
+        if digest is None:
+            raise error
+        words = f"the last that the cluster knew, since {error}"
+        if self.knowledge is None:
+            return digest, words
+        known = self.knowledge.known(repository, tag, time.time())
+        if known.meaning is None:
+            others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
+            return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
+        words += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
+        if isinstance(error, RefusedError) and error.status == 404:
+            deletion = judge_deletion(known, self.copies, self.policy(), repository.registry)
+            if deletion is None:
+                return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
+            return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
+        is_refused = isinstance(error, RefusedError) and error.status in {401, 403}
+        if is_refused or isinstance(error, TokenServerError):
+            words += self._who_is_served(repository.registry, is_refused=is_refused)
+        if not self.copies(digest):
+            words += ". No node can serve all of this image, and an older one is never served in its place"
+        return digest, words
+
+    def _who_is_served(self, registry: str, *, is_refused: bool) -> str:
+        fails = ". A pull by tag fails unless the registry accepts the client's credentials"
+        if self.policy().is_protected(registry):
+            return fails
+        if not is_refused:
+            return ""
+        if self.policy().of(registry).refused is Refused.KEEP:
+            return f". Refused clients get this image because of {rule_text(registry)}"
+        return f"{fails}. If it refuses everyone by mistake, set {rule_text(registry)}"
+
+    async def _walk(self, parts: list[Part], repository: Repository, root: Part, *, mirrored: bool) -> bool:
+        """Add every object, from the top down; whether all of them fit."""
+        seen = {Digest.parse(root.digest)}
+        queue = deque([root])
+        while queue:
+            if len(parts) >= PARTS_MAX:
+                return False
+            part = queue.popleft()
+            parts.append(part)
+            kind = Kind.MANIFEST if part.role in {"index", "manifest"} else Kind.BLOB
+            request = Request(repository, kind, Digest.parse(part.digest), accept=ACCEPT)
+            await self._decide(part, request)
+            if self.is_pushed(repository.registry):
+                if part.source == "upstream":
+                    part.why = "it comes from the nodes that hold the pushed image; see `skvaller images`"
+            elif not (mirrored and self.policy().mirrors(repository, request.digest)):
+                part.source, part.why = "aside", "the registry rules exclude it from mirroring"
+            if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
+                for child in await self._look_into(part, request):
+                    if (digest := Digest.parse(child.digest)) not in seen:
+                        seen.add(digest)
+                        queue.append(child)
+        return True
+
+    async def _look_into(self, part: Part, request: Request) -> list[Part]:
+        """Read a manifest, and say of which parts it is made."""
+        try:
+            content = await FirstOf([self.store, self.peers, self.upstream]).open(request)
+            data = await read_all(content.body, MANIFEST_BYTES_MAX)
+            part.size, part.media_type = len(data), manifest_media_type(data) or ""
+            children = list(_children(data))
+        except SourceError as error:
+            part.error = f"it cannot be read: {without_answer(error)}"
+            return []
+        except ValueError as error:
+            part.error = f"it is not a valid manifest: {error}"
+            return []
+        if any(child.role == "manifest" for child in children):
+            part.role = "index"
+        return children
+
+    async def _decide(self, part: Part, request: Request) -> None:
+        """Where the object would come from; the order is that of `mirror.pull.sources`."""
+        holders = self.cluster.holders(request.digest)
+        closed = self.closed()
+        trusted = list(self.ranking.ranked(self.trusted.holders(request.digest)))
+        asked = [holder for holder in trusted if holder.target.name not in closed]
+        doubted = [holder for holder in holders if holder not in trusted]
+        part.holders = len(holders)
+        part.candidates = [self._candidate(holder) for holder in asked[:CANDIDATES_SHOWN_MAX]]
+        part.candidates += [
+            self._candidate(holder, "not asked: it may have served wrong bytes")
+            for holder in doubted[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
+        ]
+        part.candidates += [
+            self._candidate(holder, f"not asked until the path to it works: {closed[holder.target.name]}")
+            for holder in trusted
+            if holder.target.name in closed and len(part.candidates) < CANDIDATES_SHOWN_MAX
+        ]
+        part.last = self._last(request.repository, request.kind, request.digest)
+        if await _has(self.store, request):
+            part.source, part.why = "store", "this node has it"
+        elif await _has(self.in_flight, request):
+            part.source, part.why = "transfer", "this node is already downloading it"
+        elif asked:
+            part.source, part.why = "peer", _reason(part.candidates[0], len(asked))
+        elif trusted:
+            part.source, part.why = "upstream", "no node that holds it can be reached"
+        elif doubted:
+            part.source, part.why = "upstream", "all nodes that hold it are in doubt"
+        else:
+            part.source, part.why = "upstream", "no other node holds it"
+
+    def _candidate(self, holder: Holder, remark: str = "") -> Candidate:
+        opinion = self.ranking.opinion(holder)
+        if not remark and opinion.avoided_s:
+            remark = f"asked last for {opinion.avoided_s:.0f} s more: {opinion.avoided_because}"
+        elif not remark and holder.suspect:
+            remark = "asked last: it may be gone"
+        elif not remark and opinion.load >= 1:
+            remark = "asked last: its upload slots are taken"
+        return Candidate(holder.target.name, holder.zone, opinion.near, round(opinion.load, 3), remark)
+
+    def _last(self, repository: Repository, kind: Kind, reference: Reference) -> Entry | None:
+        return self.journal.last(repository.registry, f"{repository.name}/{kind.value}/{reference}")
+
+
+class _Anonymous:
+    """One repository of a registry as a `Source`. Docker Hub and many others require a token even for public images."""
+
+    def __init__(self, upstream: Source, get_token: GetToken) -> None:
+        self._upstream = upstream
+        self._get_token = get_token
+        self._authorization: str | None = None
+
+    async def resolve(self, request: Request) -> Descriptor:
+        return await self._ask(self._upstream.resolve, request)
+
+    async def open(self, request: Request) -> Content:
+        return await self._ask(self._upstream.open, request)
+
+    async def _ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
+        try:
+            return await ask(replace(request, authorization=self._authorization))
+        except RefusedError as refusal:
+            challenge = Challenge.find(refusal.headers) if refusal.status == 401 else None
+            if challenge is None or self._authorization is not None:
+                raise
+            try:
+                token = await self._get_token(request.repository.registry, challenge)
+            except TokenServerError:
+                raise
+            except SourceError as error:
+                raise refusal from error  # a private registry has no token for strangers
+            if token is None:
+                raise
+            self._authorization = f"Bearer {token}"
+        return await ask(replace(request, authorization=self._authorization))
+
+
+def _date(at_ms: int) -> str:
+    with suppress(ValueError, OverflowError, OSError):
+        if at_ms:
+            return f"on {datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d at %H:%M:%S} UTC"
+    return "at an unknown time"
+
+
+def without_answer(error: SourceError) -> str:
+    """Why a registry that was asked without credentials did not help, and what that may mean."""
+    match error:
+        case NotFoundError() | RefusedError(status=404):
+            return "the registry does not have it: check the name"
+        case RefusedError(status=401 | 403):
+            return (
+                f"{error} to a request without credentials: the image does not exist, or it is private, and can be "
+                "explained once a node has pulled it"
+            )
+        case _:
+            return str(error)
+
+
+async def _has(source: Source, request: Request) -> bool:
+    try:
+        await source.resolve(request)
+    except SourceError:
+        return False
+    return True
+
+
+def _reason(first: Candidate, count: int) -> str:
+    if first.remark:
+        return "every node that holds it has a problem, but nodes are still tried before the registry"
+    place = "in this node's zone" if first.near else "in another zone"
+    if count == 1:
+        return f"the only node that holds it, {place}"
+    return f"{place}, and the less loaded of two taken at random; {count} nodes hold it"
+
+
+def _children(manifest: bytes) -> Iterator[Part]:
+    """The objects that a manifest lists. Raises ValueError for what is none."""
+    for each in descriptors(manifest):
+        place = platform_of(each.descriptor.get("platform"))
+        yield Part(each.role, str(each.digest), str(each.descriptor.get("mediaType", "")), each.size, place)

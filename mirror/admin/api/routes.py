@@ -1,0 +1,264 @@
+"""The read-only JSON API of an agent, below `/-/api/` on its client face: for programs on the same machine.
+
+    GET /-/api/node                       who this agent is, whom it knows, what it refused
+    GET /-/api/explain?image=nginx:1.27   every object of an image: who holds it, and where it would come from
+    GET /-/api/last?image=nginx:1.27      the last answer that the runtime got about the image's name
+    GET /-/api/status                     this agent in numbers
+    GET /-/api/members, zones             the cluster, by member and by zone
+    GET /-/api/find?what=nginx            who has an image or a digest
+    GET /-/api/images                     the images that nodes have, with sizes (`mirror.admin.api.images`)
+    GET /-/api/savings                    what did not come from registries (`mirror.admin.api.savings`)
+    GET /-/api/transfers                  what is moving now
+    GET /-/api/herd?digest=sha256:...     which nodes take an object from which now; &registry=docker.io unless said
+    GET /-/api/pulls?after=0&limit=100    the latest objects that were given, from where, and why from there
+    GET /-/api/reach                      whether this node and others reach each other (`connectivity`)
+    GET /-/api/same-registries            tags that others verified at a registry that is not the one asked here
+    GET /-/api/disks                      the agent's directories that have no free space
+    GET /-/api/settings                   this agent's settings, without secrets
+    GET /-/api/events                     what changes, as server-sent events (`mirror.admin.api.events`)
+
+What cannot be answered is `{"error": "<one sentence>"}` with 400 (the question is wrong) or 404 (there is nothing).
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+from starlette.routing import Route
+
+from mirror.admin.api.explain import without_answer
+from mirror.core.errors import SourceError, UnavailableError, without_credentials
+from mirror.core.oci import Digest, InvalidReferenceError, Kind, parse_image_name, parse_registry
+from mirror.p2p.cluster.encryption import unencrypted_members
+from mirror.p2p.cluster.index import JOBS, PEER_PORT
+from mirror.version import installed_version
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from starlette.datastructures import QueryParams
+    from starlette.requests import Request
+
+    from gossip import Member, Node
+    from mirror.admin.api.events import EventStream
+    from mirror.admin.api.explain import Explainer
+    from mirror.admin.api.known_objects import KnownObjects
+    from mirror.config.settings.settings import Settings
+    from mirror.core.observability.journal import Journal
+    from mirror.core.oci import Reference, Repository
+    from mirror.p2p.coordination.messages import Part
+    from mirror.p2p.coordination.rollout_view import HerdWatch
+    from mirror.p2p.peers.source import Peers
+    from mirror.stores import Store
+    from mirror.upstream.health import Condition
+
+    Answer = Callable[[QueryParams], Awaitable[object]]
+
+PREFIX: Final = "/-/api"
+
+
+class QuestionError(Exception):
+    """The question cannot be answered; says why. `status` is the HTTP status that goes with it."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def create_local_api(answers: Mapping[str, Answer], events: EventStream | None = None) -> Starlette:
+    """The app to mount at `PREFIX`; `answers` has what each path gives, by name, from the query."""
+
+    def route(name: str, answer: Answer) -> Route:
+        async def endpoint(request: Request) -> Response:
+            try:
+                return as_json(await answer(request.query_params))
+            except QuestionError as error:
+                return as_json({"error": str(error)}, error.status)
+
+        return Route(f"/{name}", endpoint, methods=["GET"])
+
+    async def unknown(request: Request, error: Exception) -> Response:
+        assert isinstance(error, HTTPException)
+        asked = f"{request.method} {request.url.path.rpartition('/')[2]}"
+        known = ", ".join(sorted(answers))
+        # Programs read the names in these words.
+        message = f"no answer to {asked} at this port: there is {known}, by GET; commands ask the agent's client port"
+        return as_json({"error": message}, error.status_code)
+
+    routes = [route(name, answer) for name, answer in answers.items()]
+    if events is not None:
+        routes.append(Route("/events", events.listen, methods=["GET"]))
+    return Starlette(routes=routes, exception_handlers={HTTPException: unknown})
+
+
+def describe_node(
+    node: Node,
+    settings: Settings,
+    store: Store,
+    peers: Peers,
+    condition: Condition,
+    *,
+    refused: Callable[[], int],
+    switches: Callable[[], Mapping[str, bool]],
+    rules: Callable[[], list[dict[str, Any]]] = list,
+    alone: Callable[[], str] = str,
+    not_prefetched: Callable[[], list[dict[str, str]]] = list,
+    settings_state: Callable[[], dict[str, Any]] = dict,
+) -> Callable[[], dict[str, Any]]:
+    """Tells what an agent is and knows of others, without any secret. `condition` is that of the registries.
+
+    `refused` counts who was kept out as a peer; `switches` tells how the kill switches stand, here and everywhere;
+    `rules` what counts for each registry (`mirror.pull.policy_overview`); `alone` why it knows nobody, if it should;
+    `not_prefetched` which configured images cannot be had, with the `reason`; `settings_state` is
+    `mirror.config.reload.LiveSettings.state`.
+    """
+
+    def describe() -> dict[str, Any]:
+        counters, pin_limit = node.counters, settings.containerd_pin_bytes_max
+        return {
+            "version": installed_version(),
+            "name": settings.name,
+            "cluster": settings.cluster,
+            "secret": settings.secret_file is not None,
+            "zone": settings.zone,
+            "seeds": [without_credentials(seed) for seed in settings.seeds],
+            "store": settings.store,
+            "layout_dir": str(settings.layout_dir),
+            "mirroring": switches(),
+            "store_answers": store.answering_since is not None,
+            "containerd_socket": str(settings.containerd_socket),
+            "unseen_images": getattr(store, "unseen_images", ()),  # only containerd's store can miss images
+            "settings": settings_state(),
+            "containerd_namespaces": settings.containerd_namespaces,
+            "registry_ports": {each.registry: each.port for each in settings.registry_ports},
+            "job_registries": settings.job_registries,
+            "registries": rules(),
+            "pin_bytes_max": pin_limit if isinstance(pin_limit, int) else str(pin_limit),
+            "layers_not_kept": getattr(store, "layers_not_kept", ""),
+            "time": time.time(),
+            "me": _member(node.me),
+            "members": [_member(member) | {"suspect": node.ranked_last(member.name)} for member in node.members()],
+            "unencrypted_members": unencrypted_members(node),
+            "alone": alone(),
+            "not_prefetched": not_prefetched(),
+            "refused_connections": counters.refused_connections,
+            "refused_peers": refused(),
+            "refused_by_peers": peers.refused,
+            "registry_states": {
+                name: {"state": each.state.value, "since": round(time.time() - each.lasted_s), "reason": each.reason}
+                for name, each in condition.states().items()
+            },
+            "silent_registries": condition.silences(),
+            "cut_off_registries": dict(condition.cut_off),
+            "slow_registries": condition.slow(),
+            "dropped_messages": dict(counters.dropped),
+            "conflicts": counters.conflicts,
+        }
+
+    return describe
+
+
+def answer_node(describe: Callable[[], dict[str, Any]]) -> Answer:
+    """Gives what `describe_node` tells."""
+
+    async def answer(_: QueryParams) -> object:
+        return describe()
+
+    return answer
+
+
+def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> Answer:
+    """Gives what would become of a pull of the image or object that the query names.
+
+    With `known` a digest can be short, and stand alone if the object passed through this node lately.
+    """
+
+    async def answer(query: QueryParams) -> object:
+        name, kind = query.get("image", ""), Kind.MANIFEST
+        if known is not None:
+            name = await known.complete(name)
+            if last := known.last(name.rpartition("@")[2]):
+                name, kind = name if "@" in name else f"{last.repository}@{name}", Kind(last.kind)
+        repository, reference = _image(name)
+        try:
+            return asdict(await explainer.explain(repository, reference, kind))
+        except SourceError as error:
+            hint = ". It can be explained when the registry answers, or a node has it"
+            why = without_answer(error) + hint * isinstance(error, UnavailableError)
+            raise QuestionError(404, f"{repository}:{reference} cannot be explained: {why}") from error
+
+    return answer
+
+
+def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
+    """The registry (`docker.io` unless said) and the digest that a query names. Raises `QuestionError`."""
+    try:
+        return parse_registry(query.get("registry", "docker.io")), Digest.parse(query.get("digest", ""))
+    except InvalidReferenceError as error:
+        raise QuestionError(400, f"digest and registry: {error}") from error
+
+
+def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
+    """Gives the herd of an object, as the nodes themselves tell it now.
+
+    With `known` the digest can be short, and the registry is the one whose object passed through this node lately.
+    """
+
+    async def answer(query: QueryParams) -> object:
+        if known is None:
+            return await watch.look(*read_object(query))
+        digest = await known.complete(query.get("digest", ""))
+        last = known.last(digest)
+        registry = query.get("registry") or (last.repository.partition("/")[0] if last else "docker.io")
+        return await watch.look(*read_object({"digest": digest, "registry": registry}))
+
+    return answer
+
+
+def answer_part(own_part: Callable[[str, Digest], Part]) -> Answer:
+    """Gives this node's own part in the herd of an object: the answer to other nodes that look."""
+
+    async def answer(query: QueryParams) -> object:
+        return own_part(*read_object(query))
+
+    return answer
+
+
+def answer_last(journal: Journal) -> Answer:
+    """Gives the last answer about the tag or digest that the query names; `last` is null when nobody asked lately."""
+
+    async def answer(query: QueryParams) -> object:
+        repository, reference = _image(query.get("image", ""))
+        return {"last": journal.last(repository.registry, f"{repository.name}/{Kind.MANIFEST.value}/{reference}")}
+
+    return answer
+
+
+def _image(name: str) -> tuple[Repository, Reference]:
+    try:
+        return parse_image_name(name)
+    except InvalidReferenceError as error:
+        raise QuestionError(400, f"image: {error}") from error
+
+
+def _member(member: Member) -> dict[str, Any]:
+    return {
+        "name": member.name,
+        "address": member.address,
+        "zone": member.zone,
+        "jobs": JOBS in member.attributes,
+        "peer_port": int(member.attributes.get(PEER_PORT, 0)),
+        "publish_port": member.publish_port,
+        "router_port": member.router_port,
+    }
+
+
+def as_json(value: object, status: int = 200) -> Response:
+    """An answer of this API."""
+    return Response(orjson.dumps(value), status, media_type="application/json")

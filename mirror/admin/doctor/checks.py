@@ -1,0 +1,540 @@
+"""The checks, each from facts to findings, and all of them in the order in which a person would look.
+
+Here is what concerns the agent and the runtime; the cluster is in `mirror.admin.doctor.cluster_checks`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from mirror.admin.doctor.cluster_checks import CLUSTER_CHECKS
+from mirror.admin.doctor.docker import check_docker, is_docker_host
+from mirror.admin.doctor.findings import Finding, Level
+from mirror.admin.doctor.storage import (
+    check_copies,
+    check_disks,
+    check_kept_layers,
+    check_push_capacity,
+    check_push_here,
+)
+from mirror.admin.doctor.unpacking import check_igzip, check_snapshotter
+from mirror.config.runtimes.certs_dirs import split
+from mirror.config.runtimes.containerd_config import IMAGES, OLDER
+from mirror.config.runtimes.toml_text import key_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from mirror.admin.doctor.facts import HostsFile, NodeFacts
+
+    Check = Callable[[NodeFacts], Iterator[Finding]]
+
+FALLS_BACK: Final = "The runtime pulls directly from the registry."
+RESTART: Final = "and restart containerd (running containers are not affected)"
+
+
+def diagnose(facts: NodeFacts) -> list[Finding]:
+    """All findings."""
+    node_checks = DOCKER_HOST_CHECKS if is_docker_host(facts) else NODE_CHECKS
+    if facts.agent is not None and facts.agent.get("job_registries"):
+        node_checks = (check_agent,)  # a job agent has no runtime
+    return [finding for check in (*node_checks, *STORAGE_CHECKS, *CLUSTER_CHECKS) for finding in check(facts)]
+
+
+def check_agent(facts: NodeFacts) -> Iterator[Finding]:
+    """Is there an agent, and does it answer where it is expected?"""
+    if facts.agent is not None:
+        name, version = facts.agent["name"], facts.agent["version"]
+        yield Finding("agent", Level.OK, f"The agent {name} {version} answers at {facts.agent_url}.".replace("  ", " "))
+        if registries := ", ".join(facts.agent.get("job_registries", ())):
+            yield Finding("agent", Level.OK, f"It is a job agent, and serves public images of {registries} to pods.")
+        yield from check_switches(facts.agent["mirroring"])
+        yield from check_settings(facts.agent)
+        yield from check_prefetching(facts.agent)
+    elif facts.foreign:
+        yield Finding(
+            "agent",
+            Level.PROBLEM,
+            f"The program at {facts.agent_url} is not an agent of this version: {facts.agent_error}",
+            f"{FALLS_BACK} That program can also ask the runtime for its registry credentials.",
+            "Find out which program listens on that port, or give the agent's URL with --agent.",
+        )
+    else:
+        yield Finding(
+            "agent",
+            Level.PROBLEM,
+            f"No agent answers at {facts.agent_url}: {facts.agent_error}",
+            FALLS_BACK,
+            "Correct its settings file (see below), then run `systemctl restart skvaller`."
+            if facts.settings_error
+            else "Start it (`systemctl start skvaller`, or check this node's pod), or give its URL with --agent.",
+        )
+    if facts.settings_error:
+        yield _refused_settings(facts.settings_error, "The agent cannot start with it.")
+
+
+def check_settings(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Is everything in the settings file in effect?"""
+    state = agent.get("settings", {})  # agents of earlier releases do not report it
+    if refused := state.get("refused"):
+        yield _refused_settings(refused, "The agent keeps its previous settings, and will not start after a restart.")
+    elif names := state.get("need_restart"):
+        yield Finding(
+            "settings",
+            Level.WARNING,
+            f"These settings have changed and need a restart: {', '.join(names)}.",
+            "The agent still uses their previous values.",
+            "Restart the agent (`systemctl restart skvaller`, or `kubectl rollout restart` of the DaemonSet).",
+        )
+
+
+def _refused_settings(reason: str, why: str) -> Finding:
+    remedy = "Correct the file (in the chart: the value `config`). A running agent reads it again by itself."
+    return Finding("settings", Level.PROBLEM, f"The settings file is refused: {reason}", why, remedy)
+
+
+def check_switches(mirroring: Mapping[str, bool]) -> Iterator[Finding]:
+    """Is anything mirrored?"""
+    for where, name, flag in (("here", "this agent", ""), ("everywhere", "all agents", " --everywhere")):
+        if not mirroring[where]:
+            yield Finding(
+                "agent",
+                Level.PROBLEM,
+                f"The kill switch of {name} is active: the agent answers every pull with 404.",
+                FALLS_BACK,
+                f"Run `skvaller mirroring on{flag}`" + ("." if flag else ", or set mirroring = true in its file."),
+            )
+
+
+def check_runtime(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the runtime answer us, and does it answer the agent?"""
+    runtime = facts.runtime
+    if runtime.error:
+        yield Finding(
+            "runtime",
+            Level.UNKNOWN,
+            f"containerd does not answer at {runtime.socket}: {runtime.error}",
+            "Its version and its behavior cannot be checked.",
+            "Check that containerd is running, and run this as root. For another socket, use --containerd-socket.",
+        )
+    elif not runtime.serves_pods:
+        yield Finding(
+            "runtime",
+            Level.PROBLEM,
+            f"containerd ({runtime.socket}) runs without its CRI plugin.",
+            "A kubelet cannot use it, and hosts.toml files apply only to `ctr --hosts-dir` and nerdctl.",
+            f'Remove "cri" from disabled_plugins in containerd\'s configuration {RESTART}.',
+        )
+    else:
+        yield Finding("runtime", Level.OK, f"{runtime.text} answers at {runtime.socket}.")
+    if facts.agent is not None:
+        yield from check_store(facts.agent)
+
+
+def check_store(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Does containerd answer the agent?"""
+    if agent["store"] == "containerd" and not agent["store_answers"]:
+        yield Finding(
+            "runtime",
+            Level.PROBLEM,
+            f"The agent cannot speak to containerd at {agent['containerd_socket']}.",
+            "It does not know the tags of this node's images, and may not see them at all.",
+            "Run the agent as root. In a pod, mount the socket's directory (read-only is enough). "
+            "Its log has the error.",
+        )
+    elif unseen := agent.get("unseen_images"):
+        yield Finding(
+            "store",
+            Level.PROBLEM,
+            f"containerd has images that are not in the agent's content directory: {', '.join(unseen)}.",
+            "This node cannot share them. The directory is wrong, or containerd's `root` has moved.",
+            "Set containerd_content_dir (in the chart: containerd.contentDir) to io.containerd.content.v1.content in "
+            "the `root` that `containerd config dump` prints, and restart the agent.",
+        )
+
+
+def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Are the images here that every node is to have?"""
+    if missing := agent.get("not_prefetched"):  # agents of earlier releases know of none
+        first = missing[0]
+        more = f", and {len(missing) - 1} more" if len(missing) > 1 else ""
+        yield Finding(
+            "prefetching",
+            Level.WARNING,
+            f"{first['image']} cannot be prefetched{more}: {first['reason']}.",
+            "Pods that use it wait for a pull.",
+            "`skvaller prefetch` lists all failures with their reasons. The agent retries by itself; to retry now, run "
+            "`skvaller prefetch IMAGE`.",
+        )
+
+
+def check_second_store(facts: NodeFacts) -> Iterator[Finding]:
+    """Is each image on this disk once?"""
+    agent = facts.agent
+    if agent is not None and agent["store"] == "oci-layout" and facts.runtime.serves_pods:
+        directory = agent.get("layout_dir", "its layout_dir")
+        yield Finding(
+            "store",
+            Level.WARNING,
+            f"The agent keeps images in {directory}, and containerd has a store of its own.",
+            "Each image is stored twice, and images that only containerd has are not shared.",
+            f'Set store = "containerd" and restart the agent. Then {directory} can be deleted.',
+        )
+    elif facts.old_layout:
+        yield Finding(
+            "store",
+            Level.WARNING,
+            f"{facts.old_layout} contains images, but the agent uses containerd's store.",
+            "They use disk space and are never served.",
+            f"Delete the directory: rm -r {facts.old_layout}",
+        )
+
+
+def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the runtime read the hosts.toml files that we write?"""
+    config = facts.config
+    if config is None:
+        yield Finding(
+            "config_path",
+            Level.UNKNOWN,
+            f"containerd's configuration cannot be read: {facts.config_error}",
+            "Only the test pull shows whether containerd reads hosts.toml files.",
+            "Give the file with --containerd-config. It is not mounted in the pod: run doctor on the node to check it.",
+        )
+        return
+    for place in config.misplaced:
+        yield Finding(
+            "config_path",
+            Level.WARNING if config.config_path else Level.PROBLEM,
+            f"config_path is set in {place}, where {facts.runtime.text or 'this containerd'} does not look.",
+            "containerd silently ignores tables that it does not know.",
+            f"Set it in {_registry_table(facts)} {RESTART}.",
+        )
+    if not config.config_path and not config.misplaced:
+        yield Finding(
+            "config_path",
+            Level.PROBLEM,
+            "config_path is not set in containerd's configuration"
+            + (" (but the older `mirrors` are)." if config.has_mirrors else "."),
+            f"containerd reads no hosts.toml. {FALLS_BACK}",
+            f'Run `skvaller configure --enable`, or set config_path = "{facts.certs_dir}" in {_registry_table(facts)}'
+            + (" instead of `mirrors`" if config.has_mirrors else "")
+            + f" {RESTART}.",
+        )
+    elif config.config_path and not {*split(facts.certs_dir)} <= {*config.config_path}:
+        yield Finding(
+            "config_path",
+            Level.PROBLEM,
+            f"containerd reads hosts.toml files in {_paths(facts)}, and not in {facts.certs_dir}.",
+            f"It does not see what `skvaller configure` wrote. {FALLS_BACK}",
+            f"Run `skvaller configure --certs-dir {':'.join(map(str, config.config_path))}` "
+            "(in the chart: hosts.certsDir).",
+        )
+    elif config.transfer_service and len(config.config_path) > 1 and not facts.combined_dir:
+        yield Finding(
+            "config_path",
+            Level.PROBLEM,
+            f"config_path names {len(config.config_path)} directories ({_paths(facts)}"
+            + (", the default)" if config.is_default else ")")
+            + ", and containerd's transfer service pulls.",
+            f"The transfer service treats the list as one path, which does not exist. {FALLS_BACK}",
+            "Run `skvaller configure`, which creates that path (in the chart: leave hosts.certsDir empty). Or set "
+            f'config_path = "{split(facts.certs_dir)[0]}" alone in {_registry_table(facts)}, or use_local_image_pull = '
+            f"true above it, {RESTART}.",
+        )
+    elif config.config_path:
+        yield Finding("config_path", Level.OK, f"containerd reads hosts.toml files in {_paths(facts)}.")
+
+
+def check_credentials(facts: NodeFacts) -> Iterator[Finding]:
+    """Has the runtime credentials that it gives to nobody but the registry?"""
+    if facts.config is None or not facts.config.credentials_for:
+        return
+    yield Finding(
+        "credentials",
+        Level.WARNING,
+        f"containerd's configuration has credentials for {', '.join(facts.config.credentials_for)}.",
+        "containerd sends them only to the registry, so these private images bypass the mirror.",
+        "Use imagePullSecrets or a kubelet credential provider instead. Those credentials reach the mirror.",
+    )
+
+
+def check_layers(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the runtime keep the layers that others want of us?"""
+    if findings := list(check_kept_layers(facts.agent or {})):
+        yield from findings
+        return
+    if facts.config is None or not facts.config.discards_layers:
+        return
+    if facts.agent is not None and facts.agent["pin_bytes_max"]:
+        yield Finding("layers", Level.OK, "containerd discards unpacked layers, and the agent pins the newest.")
+    else:
+        yield Finding(
+            "layers",
+            Level.WARNING,
+            "containerd discards layers once they are unpacked (discard_unpacked_layers = true).",
+            "This node can share manifests, but no layers.",
+            "Set discard_unpacked_layers = false, or let the agent pin the newest layers (containerd_pin_bytes_max, in "
+            "the chart containerd.pinBytesMax).",
+        )
+
+
+def check_ranges(facts: NodeFacts) -> Iterator[Finding]:
+    """Does containerd download layers in parallel ranges, which the agent does for it?"""
+    if facts.config is not None and facts.config.parallel_ranges:
+        yield Finding(
+            "ranges",
+            Level.HINT,
+            "containerd's concurrent_layer_fetch_buffer is no longer needed: the agent downloads in parallel ranges.",
+            "With that setting, a running pull can fail if the agent crashes or its grace period ends.",
+            "Remove concurrent_layer_fetch_buffer from containerd's configuration, and restart containerd.",
+        )
+
+
+def check_hosts(facts: NodeFacts) -> Iterator[Finding]:
+    """Do the hosts.toml files lead to the agent, and to it first?"""
+    if facts.hosts is None and facts.probe.asked:
+        yield Finding("hosts", Level.UNKNOWN, f"{facts.certs_dir} cannot be seen from here, but the test pull worked.")
+        return
+    if not facts.hosts:
+        yield Finding(
+            "hosts",
+            Level.PROBLEM,
+            f"There are no hosts.toml files in {facts.certs_dir}.",
+            FALLS_BACK,
+            f"Run `skvaller configure --certs-dir {facts.certs_dir}`.",
+        )
+        return
+    good = []
+    for file in facts.hosts:
+        findings = list(_check_hosts_file(facts, file))
+        yield from findings
+        if not findings:
+            good.append(file.directory)
+    if "_default" not in {file.directory for file in facts.hosts}:
+        yield Finding(
+            "hosts",
+            Level.WARNING,
+            f"There is no _default in {facts.certs_dir}.",
+            "Registries without a directory of their own are not mirrored.",
+            "Run `skvaller configure` without --only-named to mirror all registries.",
+        )
+    if good:
+        yield Finding("hosts", Level.OK, f"The mirror is asked first for {', '.join(good)}.")
+
+
+def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
+    mirror = facts.agent_url.rstrip("/")
+    urls = [url.rstrip("/") for url, _ in file.hosts]
+    again = "Run `skvaller configure` again."
+    whose = "every registry without a directory of its own" if file.directory == "_default" else file.directory
+    elsewhere = [url for url in urls if _is_loopback(url) and url != mirror]
+    if file.error:
+        yield Finding(
+            "hosts", Level.PROBLEM, f"{file.path} cannot be read: {file.error}", f"{whose} is not mirrored.", again
+        )
+    elif mirror in urls:
+        capabilities = dict(zip(urls, (each for _, each in file.hosts), strict=True))[mirror]
+        if urls[0] != mirror:
+            yield Finding(
+                "hosts",
+                Level.WARNING,
+                f"{file.path} lists {urls[0]} before the mirror.",
+                f"For {whose} containerd uses the mirror only if that host fails.",
+                "To use the mirror first, run `skvaller configure --mode prepend`.",
+            )
+        if urls == [mirror] and not file.has_server and "k3s" in facts.runtime.text:
+            yield Finding(
+                "hosts",
+                Level.WARNING,
+                f"{file.path} has no `server` key, so K3s and RKE2 never fall back to the registry.",
+                "Pulls fail while the agent is stopped or mirroring is off.",
+                'Run `skvaller configure` again. If you wrote the file yourself, add server = "" as its first line.',
+            )
+        if "pull" not in capabilities:
+            yield Finding(
+                "hosts", Level.PROBLEM, f"{file.path} does not let the mirror pull.", f"{whose} is not mirrored.", again
+            )
+        elif "resolve" not in capabilities:
+            yield Finding(
+                "hosts",
+                Level.WARNING,
+                f"{file.path} does not let the mirror resolve.",
+                "containerd resolves tags at the registry, so pulls by tag fail during an outage.",
+                'Add "resolve" to the capabilities.',
+            )
+    elif elsewhere:
+        yield Finding(
+            "hosts",
+            Level.PROBLEM,
+            f"{file.path} points to {elsewhere[0]}, but the agent is at {mirror}.",
+            f"{whose} is not mirrored.",
+            f"Run `skvaller configure --mirror {mirror}`, or give the agent that port.",
+        )
+    else:
+        yield Finding(
+            "hosts",
+            Level.PROBLEM if file.directory == "_default" else Level.WARNING,
+            f"{file.path} does not name the mirror.",
+            f"{whose} is not mirrored: its own directory takes precedence over _default.",
+            again,
+        )
+
+
+def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
+    """Does podman still go by what we wrote, and does that still say what the operator's files do?"""
+    review = facts.podman_review
+    if review is None:
+        return
+    if review.error:
+        yield Finding(
+            "podman",
+            Level.UNKNOWN,
+            f"podman's configuration cannot be read: {review.error}",
+            "It is unknown whether podman uses the mirror.",
+            "Run this as root, and correct the file.",
+        )
+    if review.outdated:
+        yield Finding(
+            "podman",
+            Level.WARNING,
+            "The drop-in for podman is not what `skvaller configure` would write now.",
+            "It takes precedence over podman's other files, so later changes to them have no "
+            "effect. That includes blocking a registry.",
+            f"Run `{review.command}`.",
+        )
+    for prefix, reason in review.skipped.items():
+        yield Finding(
+            "podman",
+            Level.WARNING,
+            f"podman does not use the mirror for {prefix}: {reason}.",
+            "podman pulls directly from the registry.",
+            "Correct that and run `skvaller configure` again, or leave that registry out.",
+        )
+
+
+def check_podman(facts: NodeFacts) -> Iterator[Finding]:
+    """Is podman led to where the agent stands for the registry?"""
+    if facts.agent is None or not facts.podman:
+        return
+    ports = facts.agent["registry_ports"]
+    good = []
+    for mirror in facts.podman:
+        registry, slash, path = mirror.place.partition("/")
+        host = urlsplit(facts.agent_url)
+        places = {f"{host.netloc}/{mirror.place}"}
+        if registry in ports:
+            places.add(f"{host.netloc.removesuffix(f':{host.port}')}:{ports[registry]}{slash}{path}")
+        if mirror.location in places:
+            if facts.podman_review is None or mirror.prefix not in facts.podman_review.skipped:
+                good.append(mirror.prefix)
+            continue
+        yield Finding(
+            "podman",
+            Level.PROBLEM,
+            f"podman asks {mirror.location} for {mirror.prefix}, but the agent does not answer for {registry} there.",
+            "podman pulls directly from the registry.",
+            f"Run `skvaller configure --runtime podman` again, with --registry-ports as the agent has it "
+            f"({','.join(f'{name}={port}' for name, port in ports.items()) or 'none'}) or with --registry {registry}.",
+        )
+    if good:
+        yield Finding("podman", Level.OK, f"podman asks the mirror for {', '.join(good)}.")
+
+
+def check_probe(facts: NodeFacts) -> Iterator[Finding]:
+    """The proof: was the agent asked?"""
+    probe = facts.probe
+    if probe.asked is None:
+        yield Finding("probe", Level.UNKNOWN, f"The test pull was skipped: {probe.error}")
+    elif probe.asked:
+        yield Finding("probe", Level.OK, "A test pull went through the mirror.")
+    else:
+        yield Finding(
+            "probe",
+            Level.PROBLEM,
+            "A test pull did not go through the mirror: containerd did not ask the agent.",
+            "Pulls on this node bypass the mirror.",
+            "Fix the other findings. If the files are correct, restart containerd: it reads its configuration only "
+            "when it starts.",
+        )
+
+
+def check_private(facts: NodeFacts) -> Iterator[Finding]:
+    """Who gets images: what counts for each registry, and what an operator's own credentials open."""
+    rules = (facts.agent or {}).get("registries", ())
+    for rule in rules:
+        if rule["protected_by_others"]:
+            yield Finding(
+                "private",
+                Level.WARNING,
+                f"Other nodes protect {rule['registry']}, and this node's own rules do not.",
+                "It is protected here as well, until the nodes that have the rule are gone.",
+                "Give all nodes the same rules (docs/registries.md).",
+            )
+        if rule["credentials"]:
+            yield Finding(
+                "private",
+                Level.WARNING,
+                f"{rule['registry']} is contacted with configured credentials: {', '.join(rule['credentials'])}.",
+                "Every process on this machine can pull the images that they give access to"
+                + (", and so can other nodes by digest." if rule["authorize"] == "open" else "."),
+                "For private images, remove them from hosts.toml: the agent forwards the runtime's credentials.",
+            )
+    if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
+        yield Finding(
+            "private", Level.OK, f"Only clients that the registry authorizes get images of {', '.join(protected)}."
+        )
+    elif rules:
+        yield Finding(
+            "private",
+            Level.OK,
+            "No registry is protected: any process on any node can pull any node's images by digest.",
+        )
+
+
+NODE_CHECKS: Final[tuple[Check, ...]] = (
+    check_agent,
+    check_runtime,
+    check_second_store,
+    check_probe,
+    check_config_path,
+    check_hosts,
+    check_docker,
+    check_podman,
+    check_podman_files,
+    check_credentials,
+    check_layers,
+    check_ranges,
+    check_snapshotter,
+    check_igzip,
+    check_private,
+)
+DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
+    check_agent,
+    check_docker,
+    lambda facts: check_store(facts.agent) if facts.agent is not None else iter(()),
+    lambda facts: (
+        check_hosts(facts) if facts.docker and facts.docker.machine and facts.docker.machine.nerdctl else iter(())
+    ),
+    check_podman,
+    check_podman_files,
+    check_private,
+)
+"""Docker does not pull through containerd's CRI plugin, so that plugin's configuration does not matter."""
+STORAGE_CHECKS: Final[tuple[Check, ...]] = (check_disks, check_push_here, check_push_capacity, check_copies)
+
+
+def _registry_table(facts: NodeFacts) -> str:
+    assert facts.config is not None
+    table = facts.config.table or (IMAGES if facts.runtime.version >= (2, 0) else OLDER)
+    return f"[plugins.{key_text(table)}.registry]"
+
+
+def _paths(facts: NodeFacts) -> str:
+    assert facts.config is not None
+    return " and ".join(str(path) for path in facts.config.config_path)
+
+
+def _is_loopback(url: str) -> bool:
+    return urlsplit(url).hostname in {"127.0.0.1", "::1", "localhost"}

@@ -1,0 +1,360 @@
+"""The checks of what is between this node and the others: secrets, ports, zones, clocks."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.admin.doctor.facts import PROBE_REGISTRY
+from mirror.admin.doctor.findings import Finding, Level
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mirror.admin.doctor.facts import NodeFacts, Reach
+
+CLOCK_OFFSET_S_MAX: Final = 5.0
+"""Which of two nodes saw a tag last is judged by their clocks, in seconds."""
+NAMED_MAX: Final = 5
+_OUTAGE_REMEDIES: Final = {
+    "down": "Check the registry's status, and this node's name servers, proxy and firewall.",
+    "rate_limited": "Wait for the limit to reset, or pull with an account that has a higher limit.",
+}
+
+
+def check_members(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the agent know any other?"""
+    agent = facts.agent
+    if agent is None:
+        return
+    if members := agent["members"]:
+        jobs = sum(each.get("jobs", False) for each in members)
+        more = f" and {jobs} job agent{'s' * (jobs > 1)}" if jobs else ""
+        yield Finding("cluster", Level.OK, f"The agent knows {_nodes(len(members) - jobs)}{more}.")
+    elif alone := agent.get("alone"):
+        yield Finding(
+            "cluster",
+            Level.PROBLEM,
+            f"No other node is known: {alone}.",
+            "Nothing is shared between nodes.",
+            "Correct that; the agent retries by itself. On the first node of a cluster this is normal.",
+        )
+    elif not agent["seeds"]:
+        yield Finding(
+            "cluster",
+            Level.WARNING,
+            "The agent has no seeds, and knows no other node.",
+            "Nothing is shared between nodes.",
+            'List some other nodes in its settings: seeds = ["10.0.0.2"]. On the first node this is normal.',
+        )
+    elif not facts.seeds:
+        yield Finding(
+            "cluster",
+            Level.WARNING,
+            "The agent knows no other node, and its seeds lead to none that can be checked from here.",
+            "Nothing is shared between nodes. In a cluster of one node this is normal.",
+            "If there are other nodes, list some of their router ports as seeds.",
+        )
+    elif unreachable := [seed for seed in facts.seeds if seed.error]:
+        yield Finding(
+            "cluster",
+            Level.PROBLEM,
+            f"No other node is known, and seeds cannot be reached: {_listed(unreachable)}.",
+            "Nothing is shared between nodes.",
+            "Open the router port (29993) between nodes, or list seeds that are running.",
+        )
+    else:
+        yield Finding(
+            "cluster",
+            Level.PROBLEM,
+            "No other node is known, although the seeds can be reached.",
+            "Agents silently refuse a node with a different cluster secret or cluster name.",
+            "Compare the secret_file (sha256sum) and the `cluster` setting on both nodes.",
+        )
+
+
+def check_secret(facts: NodeFacts) -> Iterator[Finding]:
+    """Does anybody knock who has another secret?"""
+    agent = facts.agent
+    if agent is None:
+        return
+    if agent["refused_by_peers"]:
+        yield Finding(
+            "secret",
+            Level.PROBLEM,
+            f"Other nodes refused {agent['refused_by_peers']} requests of this one since it started.",
+            "This node cannot authenticate to them, so it gets no images from them.",
+            "Compare the secret_file (sha256sum) on both nodes. During a rotation, all must list the new one first.",
+        )
+    if strangers := agent["refused_connections"] + agent["refused_peers"]:
+        yield Finding(
+            "secret",
+            Level.WARNING,
+            f"The agent refused {strangers} connections or requests without the cluster's secret since it started.",
+            "They came from an agent with a different secret, or from a port scanner.",
+            "Compare the secret_file (sha256sum) on all nodes. skvaller_refused_requests_total and "
+            "skvaller_gossip_refused_connections_total show whether it still happens.",
+        )
+    if agent["dropped_messages"].get("cluster"):
+        yield Finding(
+            "secret",
+            Level.WARNING,
+            "Agents with this secret but another cluster name sent messages.",
+            "They are not members of this cluster.",
+            "Use the same `cluster` setting on all nodes, or a separate secret for each cluster.",
+        )
+    if agent["conflicts"] or agent["dropped_messages"].get("own_name"):  # the one that ends, and the one that stays
+        yield Finding(
+            "cluster",
+            Level.PROBLEM,
+            f"Another node has the name {agent['name']} too.",
+            "One of the two agents exits each time it starts.",
+            "Give each node a unique `name` setting.",
+        )
+
+
+def check_encryption(facts: NodeFacts) -> Iterator[Finding]:
+    """Does a node with TLS download from members without it?"""
+    if names := (facts.agent or {}).get("unencrypted_members"):
+        more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+        yield Finding(
+            "tls",
+            Level.WARNING,
+            f"This node has TLS, and these members do not: {', '.join(names[:NAMED_MAX])}{more}.",
+            "Downloads from them are not encrypted, and they cannot download from this node.",
+            "Set peer_certificate, peer_key and peer_authority on every node (in the chart: peerTlsSecret).",
+        )
+
+
+def check_registries(facts: NodeFacts) -> Iterator[Finding]:
+    """Do all members mean the same registries by their names?"""
+    if not facts.unknown_images:
+        return
+    image = facts.unknown_images[0]
+    yield Finding(
+        "cluster",
+        Level.WARNING,
+        f"{image['member']} got {image['image']} from another registry of that name: the one that this node asks does "
+        f"not know {image['digest']}.",
+        "Two clusters that share a secret by mistake may have merged. Nodes then get the other cluster's images.",
+        "Give each cluster its own secret, or `cluster` setting. A deleted image also causes this warning.",
+    )
+
+
+def check_ports(facts: NodeFacts) -> Iterator[Finding]:
+    """Can this node reach the ports of others?"""
+    closed = [reach for reach in facts.reach if reach.error]
+    if not facts.reach:
+        return
+    if not closed:
+        names = {reach.name for reach in facts.reach}
+        yield Finding("ports", Level.OK, f"The ports of {_nodes(len(names))} can be reached.")
+        return
+    uses = sorted({reach.use for reach in closed})
+    yield Finding(
+        "ports",
+        Level.PROBLEM if len(closed) == len(facts.reach) else Level.WARNING,
+        f"Ports of other nodes cannot be reached ({', '.join(uses)}): {_listed(closed)}.",
+        "This node needs their peer port to download images, and their gossip ports to learn which images they have.",
+        f"Open {_ports(sorted({reach.port for reach in closed}))} between nodes, in both directions: in firewalls, "
+        "security groups and network policies.",
+    )
+
+
+def check_ports_here(facts: NodeFacts) -> Iterator[Finding]:
+    """Can others reach this node's ports?"""
+    closed = [reach for reach in facts.reached_by if reach.error]
+    if not closed:
+        return
+    ports = sorted({reach.port for reach in closed})
+    told = [f"port {port} from {_named([each.name for each in closed if each.port == port])}" for port in ports]
+    yield Finding(
+        "ports",
+        Level.WARNING,
+        f"Other nodes cannot reach this one: {', '.join(told)}.",
+        "They need this node's peer port to download images, and its gossip ports to learn which images it has.",
+        f"Let other nodes connect to {_ports(ports)} of this one: in its firewall, security group or network policy.",
+    )
+
+
+def check_packets(facts: NodeFacts) -> Iterator[Finding]:
+    """Do large packets arrive?"""
+    remedy = (
+        "Set the MTU of all nodes to that of the network between them (below 1500 through a tunnel), and allow ICMP "
+        "`fragmentation needed` messages."
+    )
+    if lost := facts.packet_bytes:
+        yield Finding(
+            "packets",
+            Level.WARNING,
+            f"Packets of more than about {min(lost.values())} bytes do not arrive from {_named(list(lost))}.",
+            "Small responses arrive, so these nodes look healthy, but no layer can be downloaded from them.",
+            remedy,
+        )
+    if facts.loses_large_from_here:
+        yield Finding(
+            "packets",
+            Level.WARNING,
+            f"Large packets of this node do not arrive at {_named(facts.loses_large_from_here)}.",
+            "These nodes get no layer from this one.",
+            remedy,
+        )
+
+
+def check_rates(facts: NodeFacts) -> Iterator[Finding]:
+    """Does more than a trickle come?"""
+    remedy = (
+        "Check the links of both nodes (`ip -s link`, `ethtool`: errors, speed, duplex) and any traffic limits "
+        "between them (`tc qdisc`, bandwidth annotations of pods)."
+    )
+    if facts.slow:
+        yield Finding(
+            "rates",
+            Level.WARNING,
+            f"Less than 32 kB/s come from {_named(facts.slow)}.",
+            "Each pull loses a few seconds before it switches to another source.",
+            remedy,
+        )
+    if facts.slow_from_here:
+        yield Finding(
+            "rates",
+            Level.WARNING,
+            f"This node sends less than 32 kB/s to {_named(facts.slow_from_here)}.",
+            "Those nodes download from other sources.",
+            remedy,
+        )
+
+
+def check_outages(facts: NodeFacts) -> Iterator[Finding]:
+    """Is a registry down or rate limited? Pods may not notice, so the operator has to be told."""
+    for name, status in _outages(facts).items():
+        state = status["state"].replace("_", " ")
+        yield Finding(
+            "registries",
+            Level.WARNING,
+            f"{name} has been {state}{_since(facts, name)}: {status['reason'].rstrip('.')}.",
+            "Tags resolve to their last known image, which may be outdated. Images that no node holds cannot be "
+            "pulled, and by default neither can those of a protected registry.",
+            _OUTAGE_REMEDIES[status["state"]],
+        )
+
+
+def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the agent reach every registry that the runtime reaches?"""
+    for name, why in (facts.agent or {}).get("cut_off_registries", {}).items():
+        yield Finding(
+            "registries",
+            Level.WARNING,
+            f"The runtime reaches {name}, but the agent does not: {why.rstrip('.')}.",
+            f"The runtime has resolved these tags itself{_since(facts, name)}, and downloads from the registry what no "
+            "other node has.",
+            "Give the agent the registry's CA: set ca_file in the registry's rule, or `ca` in its hosts.toml."
+            if "certificate" in why
+            else "If the runtime has a proxy, run `skvaller install` again (in the chart: HTTPS_PROXY in extraEnv). "
+            "Otherwise check the agent's name servers, and firewall rules for its service or pod.",
+        )
+
+
+def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
+    """Do the registries answer this node, and give enough?"""
+    agent = facts.agent or {}
+    reported = {*agent.get("cut_off_registries", ()), *_outages(facts)}
+    for name, why in agent.get("silent_registries", {}).items():
+        if name == PROBE_REGISTRY or name in reported:
+            continue
+        yield Finding(
+            "registries",
+            Level.WARNING,
+            f"{name} did not answer this node: {why}.",
+            "The runtime has to pull new images directly, and other nodes lose time waiting for this one.",
+            "Check the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
+            "(HTTPS_PROXY), and any firewall between it and the registry.",
+        )
+    for name, rate in agent.get("slow_registries", {}).items():
+        yield Finding(
+            "registries",
+            Level.WARNING,
+            f"{name} sent this node only {rate // 1000} kB/s.",
+            "New images arrive slowly, with or without the mirror, also on nodes that get them from this one.",
+            "Check the path to the registry for a proxy, a rate limit or a full link. A nearby cache helps.",
+        )
+
+
+def check_zone(facts: NodeFacts) -> Iterator[Finding]:
+    """Does the agent know what is near?"""
+    agent = facts.agent
+    if agent is None or agent["zone"]:
+        return
+    zones = {member["zone"] for member in agent["members"]} - {""}
+    if zones:
+        yield Finding(
+            "zone",
+            Level.WARNING,
+            f"This node has no zone, and others have ({', '.join(sorted(zones)[:NAMED_MAX])}).",
+            "This node cannot prefer nearby nodes, and they use it last. Traffic between zones may cost money.",
+            "Set `zone` (SKVALLER_ZONE; in the chart `zone`).",
+        )
+    else:
+        yield Finding("zone", Level.OK, "No node has a zone, so all are treated as one zone.")
+
+
+def check_clock(facts: NodeFacts) -> Iterator[Finding]:
+    """Is this clock like the others'?"""
+    wrong = {name: offset for name, offset in facts.clock_offsets_s.items() if abs(offset) > CLOCK_OFFSET_S_MAX}
+    if not wrong:
+        return
+    told = ", ".join(f"{name} by {offset:+.0f} s" for name, offset in sorted(wrong.items())[:NAMED_MAX])
+    yield Finding(
+        "clock",
+        Level.WARNING,
+        f"Clocks differ from this one's: {told}.",
+        "Clocks decide which digest of a tag is the newest, and whether certificates are valid.",
+        "Synchronize the clocks of all nodes (chrony, systemd-timesyncd).",
+    )
+
+
+CLUSTER_CHECKS: Final = (
+    check_members,
+    check_secret,
+    check_encryption,
+    check_registries,
+    check_ports,
+    check_ports_here,
+    check_packets,
+    check_rates,
+    check_outages,
+    check_cut_off,
+    check_upstream,
+    check_zone,
+    check_clock,
+)
+
+
+def _outages(facts: NodeFacts) -> dict[str, Any]:
+    states = (facts.agent or {}).get("registry_states", {})
+    return {name: each for name, each in states.items() if each["state"] in _OUTAGE_REMEDIES and name != PROBE_REGISTRY}
+
+
+def _since(facts: NodeFacts, registry: str) -> str:
+    status = (facts.agent or {}).get("registry_states", {}).get(registry)  # older agents do not report it
+    return time.strftime(" since %Y-%m-%d %H:%M UTC", time.gmtime(status["since"])) if status else ""
+
+
+def _ports(ports: Sequence[int]) -> str:
+    return f"port{'s' * (len(ports) > 1)} {', '.join(map(str, ports))}"
+
+
+def _named(names: Sequence[str]) -> str:
+    more = [f"{len(names) - NAMED_MAX} more"] if len(names) > NAMED_MAX else []
+    return ", ".join([*names[:NAMED_MAX], *more])
+
+
+def _nodes(count: int) -> str:
+    return "1 other node" if count == 1 else f"{count} other nodes"
+
+
+def _listed(reaches: list[Reach]) -> str:
+    named = [f"{reach.name} {reach.address}:{reach.port} ({reach.error})" for reach in reaches[:NAMED_MAX]]
+    if len(reaches) > NAMED_MAX:
+        named.append(f"{len(reaches) - NAMED_MAX} more")
+    return ", ".join(named)

@@ -1,0 +1,335 @@
+"""Looks at a node: the agent's local API, the runtime's socket, files, and the ports of other nodes.
+
+What cannot be looked at becomes a fact like any other, and every wait has a limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.admin.api.client import AgentError, NoAgentError, ask_agent
+from mirror.admin.doctor.docker import gather_docker
+from mirror.admin.doctor.facts import PROBE_REGISTRY, HostsFile, NodeFacts, PodmanMirror, Probe, Reach, Runtime
+from mirror.admin.doctor.unpacking import has_igzip
+from mirror.config.reload import POLL_S
+from mirror.config.runtimes.atomic_files import FILE_BYTES_MAX
+from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
+from mirror.config.runtimes.combined_dir import place
+from mirror.config.runtimes.containerd_config import DEFAULT_CONFIG_PATH, ConfigFileError, effective, load
+from mirror.config.runtimes.existing_hosts import read_capabilities
+from mirror.config.runtimes.podman import REGISTRIES_CONF, drop_in, review
+from mirror.config.settings.installed import url_of
+from mirror.config.settings.settings import load as load_settings
+from mirror.config.settings.store_choice import CONTAINERD, has_blobs
+from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.errors import UnavailableError
+from mirror.core.options import SettingsError
+from mirror.p2p.discovery.join_diagnosis import seed_places
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from mirror.config.runtimes.containerd_config import Effective
+
+    Agent = Mapping[str, Any]
+
+CONNECT_S_MAX: Final = 2.0
+MEMBERS_TRIED_MAX: Final = 16
+"""Of more, this many are taken at random."""
+DIRECTORIES_MAX: Final = 10_000
+HEAD_BYTES_MAX: Final = 4096
+
+PROBE_S_MAX: Final = 10.0
+PROBE_S_STEP: Final = 0.2
+"""How long to wait for the runtime to ask its mirrors, and how often to look whether it did."""
+RELOAD_S: Final = POLL_S + 1.0
+"""An agent has read a changed settings file after this time."""
+DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
+
+
+@dataclass(frozen=True, slots=True)
+class Places:
+    """Where to look.
+
+    Without a `certs_dir` it is what containerd's configuration says. Without a `socket`, it is the one that the agent
+    uses, else containerd's usual one. `settings` is the agent's settings file, which is checked if no agent answers.
+    """
+
+    agent_url: str
+    certs_dir: Path | None
+    config: Path
+    socket: Path | None = None
+    registries_conf: Path = REGISTRIES_CONF
+    settings: Path | None = None
+    docker: bool = False
+    """Whether to check this machine's Docker Engine too."""
+
+
+async def gather(places: Places) -> NodeFacts:
+    """All facts."""
+    from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (agents load this module, but not gRPC)
+
+    agent, error, foreign = await _ask_agent(places.agent_url)
+    if (wait_s := _reload_in_s(agent or {})) > 0:
+        await asyncio.sleep(wait_s)
+        agent, error, foreign = await _ask_agent(places.agent_url)
+    socket = places.socket or Path((agent or {}).get("containerd_socket") or DEFAULT_SOCKET)
+    config, config_error = _read_config(places.config, await ask_version(socket))
+    read = config.config_path if config else ()
+    certs_dir = places.certs_dir or Path(":".join(map(str, read)) or DEFAULT_CONFIG_PATH)
+    hosts = _read_hosts(certs_dir)
+    runtime, probe = await _ask_runtime(socket, None if agent is None else places.agent_url, hosts)
+    seen = await _ask_reach(places.agent_url) if agent is not None else {}
+    questions = ("same-registries", "pushed", "disks")
+    same, pushed, disks = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
+    return NodeFacts(
+        agent_url=places.agent_url,
+        agent=agent,
+        agent_error=error,
+        foreign=foreign,
+        runtime=runtime,
+        config=config,
+        config_error=config_error,
+        certs_dir=certs_dir,
+        combined_dir=place(read).is_dir(),
+        hosts=hosts,
+        probe=probe,
+        podman=_read_podman(drop_in(places.registries_conf)),
+        podman_review=review(places.registries_conf),
+        settings_error=_settings_error(places.settings) if agent is None else "",
+        docker=await gather_docker(places.agent_url, agent) if places.docker else None,
+        old_layout=_old_layout(agent or {}),
+        unknown_images=tuple(same.get("unknown", ())),
+        pushed=pushed,
+        full_directories=tuple(disks.get("full", ())),
+        **(seen or await _look_around(agent or {})),
+    )
+
+
+async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
+    """What the agent says, or the error and whether it came from something else that listens there."""
+    try:
+        return await asyncio.to_thread(ask_agent, url, "node"), "", False
+    except NoAgentError as error:
+        return None, error.why, False
+    except AgentError as error:
+        return None, str(error), True
+
+
+def _reload_in_s(agent: Agent) -> float:
+    """How long the agent may still take to notice an edit of its settings file that was made just now."""
+    try:
+        age_s = time.time() - Path(agent["settings"]["file"]).stat().st_mtime if agent["settings"]["file"] else RELOAD_S
+    except (KeyError, OSError):
+        return 0.0
+    return RELOAD_S - abs(age_s)
+
+
+def _settings_error(file: Path | None) -> str:
+    """Why an agent would not start with this settings file; empty if it would, or if this user cannot read it."""
+    if file is not None and os.access(file, os.R_OK):
+        try:
+            load_settings({}, os.environ, file)
+        except SettingsError as error:
+            return str(error)
+    return ""
+
+
+async def _ask_more(url: str, agent: Agent | None, question: str) -> Mapping[str, Any]:
+    """An answer of the local API; empty if no agent runs, or if it is too old to know the question."""
+    try:
+        return {} if agent is None else await asyncio.to_thread(ask_agent, url, question)
+    except AgentError:
+        return {}
+
+
+async def _ask_runtime(socket: Path, agent_url: str | None, hosts: Sequence[HostsFile] | None) -> tuple[Runtime, Probe]:
+    """Who the runtime is, and whether it asks the agent when it pulls."""
+    from mirror.stores.containerd.runtime import NoCriError, open_runtime, version_number  # noqa: PLC0415
+
+    found = Runtime(socket)
+    async with open_runtime(socket) as connection:
+        try:
+            text = await connection.version()
+            found = Runtime(socket, version_number(text), f"containerd {text.lstrip('v')}", has_igzip=has_igzip(socket))
+            name = f"{PROBE_REGISTRY}/probe/{secrets.token_hex(8)}:probe"
+            pull = asyncio.create_task(connection.try_pull(name))
+            try:
+                probe = await _probe(agent_url, hosts, name, pull)
+            finally:
+                pull.cancel()
+        except NoCriError:
+            return found, Probe(None, "containerd has no CRI plugin")
+        except UnavailableError as error:
+            return replace(found, error=str(error)), Probe(None, "containerd does not answer")
+    return replace(found, serves_pods=True, snapshotter=await _ask_snapshotter(socket)), probe
+
+
+async def _ask_snapshotter(socket: Path) -> str:
+    """The snapshotter for pods. This also works from a pod, where containerd's configuration cannot be read."""
+    from mirror.stores.containerd.unpacking import PODS, connect  # noqa: PLC0415
+
+    with suppress(UnavailableError):
+        async with connect(socket, PODS) as containerd:
+            return (await containerd.default_snapshotter()).name
+    return ""
+
+
+async def _probe(
+    agent_url: str | None, hosts: Sequence[HostsFile] | None, name: str, pull: asyncio.Task[bool]
+) -> Probe:
+    """Whether the agent is asked for an image that the runtime pulls now. Raises `NoCriError`.
+
+    The runtime asks its mirrors first, so there is no need to wait until it has found out that nobody has the image.
+    """
+    if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
+        await asyncio.wait([pull], timeout=PROBE_S_STEP)
+        if pull.done():
+            pull.result()
+        reason = f"the test pull needs a {DEFAULT_DIRECTORY} directory, because it uses no real registry"
+        return Probe(None, "no agent is running" if agent_url is None else reason)
+    deadline = time.monotonic() + PROBE_S_MAX
+    while True:
+        over = pull.done() or time.monotonic() > deadline
+        try:
+            if (await asyncio.to_thread(ask_agent, agent_url, "last", image=name))["last"] is not None:
+                return Probe(asked=True)
+        except AgentError as error:
+            return Probe(None, str(error))
+        if over:
+            if pull.done():
+                pull.result()
+            return Probe(asked=False)
+        await asyncio.wait([pull], timeout=PROBE_S_STEP)
+
+
+def _old_layout(agent: Agent) -> str:
+    """The directory of a store that the agent does not use and that has images; "" when there is none."""
+    directory = str(agent.get("layout_dir", ""))
+    return directory if agent.get("store") == CONTAINERD and directory and has_blobs(Path(directory)) else ""
+
+
+def _read_config(file: Path, version: tuple[int, ...]) -> tuple[Effective | None, str]:
+    if not version:
+        return None, "its meaning depends on containerd's version, which is unknown"
+    try:
+        return effective(load(file, version), version), ""
+    except ConfigFileError as error:
+        return None, str(error)
+    except (ValueError, TypeError, AttributeError) as error:
+        return None, f"{file} is not a valid containerd configuration: {error}"
+
+
+def _read_hosts(certs_dir: Path) -> tuple[HostsFile, ...] | None:
+    """The hosts.toml file that counts for each registry; None when there are no directories to look into."""
+    roots = [root for root in split(certs_dir) if root.exists()]
+    try:
+        found = sorted(in_force(roots).items())
+    except OSError:
+        return None
+    return tuple(_read_hosts_file(name, each / FILE_NAME) for name, each in found[:DIRECTORIES_MAX]) if roots else None
+
+
+def _read_hosts_file(directory: str, path: Path) -> HostsFile:
+    try:
+        with path.open("rb") as file:
+            document = parse_toml(file.read(FILE_BYTES_MAX).decode())
+        hosts = document.get("host", {})
+        listed = tuple((url, tuple(read_capabilities(table))) for url, table in hosts.items())
+    except OSError as error:
+        return HostsFile(directory, path, error=error.strerror or str(error))
+    except (*TOML_ERRORS, TypeError, AttributeError) as error:
+        return HostsFile(directory, path, error=str(error))
+    return HostsFile(directory, path, listed, has_server="server" in document)
+
+
+def _read_podman(path: Path) -> tuple[PodmanMirror, ...]:
+    """The mirrors on this machine in our drop-in for registries.conf; none when there is no such file."""
+    try:
+        with path.open("rb") as file:
+            tables = parse_toml(file.read(FILE_BYTES_MAX).decode()).get("registry", [])
+        mirrors = [(table, str(mirror["location"])) for table in tables for mirror in table.get("mirror", ())]
+        return tuple(
+            PodmanMirror(str(table["prefix"]), str(table["location"]), location)
+            for table, location in mirrors
+            if location.startswith(("127.0.0.1:", "localhost:", "[::1]:"))
+        )
+    except (OSError, *TOML_ERRORS, TypeError, AttributeError, KeyError):
+        return ()
+
+
+async def _ask_reach(url: str) -> dict[str, Any]:
+    """What the agent and the other nodes see of each other, as facts; nothing when it is too old to be asked."""
+    try:
+        seen = await asyncio.to_thread(ask_agent, url, "reach")
+        return {
+            "reach": tuple(Reach(**port) for port in seen["ports"]),
+            "reached_by": tuple(Reach(**port) for port in seen["ports_here"]),
+            "packet_bytes": seen["packet_bytes"],
+            "loses_large_from_here": tuple(seen["loses_large_from_here"]),
+            "slow": tuple(seen.get("slow", ())),
+            "slow_from_here": tuple(seen.get("slow_from_here", ())),
+            "seeds": tuple(Reach(**port) for port in seen["seeds"]),
+            "clock_offsets_s": seen["clock_offsets_s"],
+        }
+    except (AgentError, LookupError, TypeError):
+        return {}
+
+
+async def _look_around(agent: Agent) -> dict[str, Any]:
+    """The same for an agent that cannot look: the other nodes' ports. They count a stranger then."""
+    members: list[Agent] = list(agent.get("members", ()))
+    members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
+    reach = [_reach(each["name"], each["address"], each[f"{use}_port"], use) for each in members for use in _PORTS]
+    seeds = [] if members else [_reach("seed", host, port, "router") for host, port in await _seeds(agent)]
+    clocks = await asyncio.gather(*(_clock_offset_s(each["address"], each["peer_port"]) for each in members))
+    return {
+        "reach": tuple(await asyncio.gather(*reach)),
+        "seeds": tuple(await asyncio.gather(*seeds)),
+        "clock_offsets_s": {
+            each["name"]: offset for each, offset in zip(members, clocks, strict=True) if offset is not None
+        },
+    }
+
+
+_PORTS: Final = ("peer", "publish", "router")
+
+
+async def _seeds(agent: Agent) -> list[tuple[str, int]]:
+    me = agent.get("me", {})
+    return await seed_places(agent.get("seeds", ()), (me.get("address", ""), me.get("router_port", 0)))
+
+
+async def _reach(name: str, address: str, port: int, use: str) -> Reach:
+    try:
+        async with asyncio.timeout(CONNECT_S_MAX):
+            _, writer = await asyncio.open_connection(address, port)
+    except TimeoutError:
+        return Reach(name, address, port, use, f"no answer within {CONNECT_S_MAX:g} s")
+    except OSError as error:
+        return Reach(name, address, port, use, error.strerror or str(error))
+    writer.close()
+    return Reach(name, address, port, use)
+
+
+async def _clock_offset_s(address: str, port: int) -> float | None:
+    """By how much the clock of an HTTP server is ahead, to the second; None when it does not say."""
+    import aiohttp  # noqa: PLC0415 (agents load this module, but not aiohttp)
+
+    timeout = aiohttp.ClientTimeout(total=CONNECT_S_MAX)
+    with suppress(aiohttp.ClientError, TimeoutError, ValueError, KeyError):
+        async with (
+            aiohttp.ClientSession(timeout=timeout, max_field_size=HEAD_BYTES_MAX) as session,
+            session.head(f"{url_of(address, port)}/v2/") as response,
+        ):
+            return parsedate_to_datetime(response.headers["Date"]).timestamp() - time.time()
+    return None

@@ -1,0 +1,145 @@
+"""The checks of what the agent stores itself: free space, and the copies of pushed images."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.admin.doctor.findings import Finding, Level
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from mirror.admin.doctor.facts import NodeFacts
+
+IMAGES_NAMED_MAX: Final = 3
+NEAR_LIMIT_PERCENT: Final = 80
+"""The alert SkvallerPushedImagesNearLimit has the same threshold."""
+_WITHOUT_SPACE: Final = {
+    "spool_dir": "Pulls work. The agent shares downloads through a limited amount of memory instead.",
+    "layout_dir": "Pulls work, but this node keeps no new images to share.",
+    "push_dir": "This node accepts no pushes, and holds no new copies of pushed images.",
+}
+
+
+def check_disks(facts: NodeFacts) -> Iterator[Finding]:
+    """Do the agent's directories have free space?"""
+    for each in facts.full_directories:
+        yield Finding(
+            "disk",
+            Level.HINT if each["setting"] == "spool_dir" else Level.WARNING,  # that is normal under a kubelet
+            f"The disk of {each['directory']} is short of space: {each['reason']}.",
+            _WITHOUT_SPACE.get(each["setting"], ""),
+            f"Free space on that disk, lower disk_free_min, or set {each['setting']} to a directory on another one.",
+        )
+
+
+def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Has the agent seen that this node loses the layers that it pulls?"""
+    if reason := agent.get("layers_not_kept"):
+        if "disk_free_min" in reason:
+            remedy = "Free space on that disk, or lower disk_free_min (in the chart diskFreeMin) if the kubelet allows."
+        elif "containerd_pin_bytes_max" in reason:
+            remedy = (
+                "Raise containerd_pin_bytes_max (in the chart containerd.pinBytesMax), which can be a share of the "
+                "disk such as 25%. Or set discard_unpacked_layers = false in containerd."
+            )
+        else:
+            remedy = "Make sure that layout_dir is writable."
+        yield Finding(
+            "layers",
+            Level.WARNING,
+            f"This node does not keep new layers: {reason}.",
+            "Nodes that pull later need the registry for these layers, also during an outage.",
+            remedy,
+        )
+
+
+def check_push_here(facts: NodeFacts) -> Iterator[Finding]:
+    """Does this node take copies of pushed images?"""
+    is_reported = any(each["setting"] == "push_dir" for each in facts.full_directories)
+    if (problem := facts.pushed.get("problem")) and not is_reported:
+        yield Finding(
+            "push",
+            Level.WARNING,
+            f"This node cannot store pushed images: {problem}.",
+            "It can still pull them from other nodes.",
+            "Give the agent a push_dir of its own, on a writable disk with free space.",
+        )
+    if facts.pushed.get("draining"):
+        yield Finding(
+            "push",
+            Level.HINT,
+            "This node is drained.",
+            "It takes no copies of pushed images.",
+            "If it stays in the cluster, run `skvaller drain --undo`.",
+        )
+
+
+def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
+    """Can the cluster take more pushed images?"""
+    pushed, images = facts.pushed, facts.pushed.get("images", ())
+    if pushed.get("keepers") == 0:
+        yield Finding(
+            "push",
+            Level.WARNING,
+            "No running node keeps copies of pushed images.",
+            "Pushes and removals are refused.",
+            "Check push_nodes and push_bytes_max, or run `skvaller drain --undo` on a drained node.",
+        )
+    if len(drained := pushed.get("drained", ())) > bool(pushed.get("draining")):
+        yield Finding(
+            "push",
+            Level.HINT,
+            f"These nodes are drained: {_named(drained)}.",
+            "They take no copies of pushed images.",
+            "Run `skvaller drain --undo` on those that stay in the cluster.",
+        )
+    holders, used = {name for each in images for name in each["holders"]}, pushed.get("used_percent", {})
+    if full := [f"{name} ({used[name]} %)" for name in sorted(holders) if used.get(name, 0) >= NEAR_LIMIT_PERCENT]:
+        yield Finding(
+            "push",
+            Level.WARNING,
+            f"The space for pushed images is nearly used up on {_named(full)}.",
+            "A full node refuses pushes and takes no copies.",
+            "Remove images, add nodes, raise push_bytes_max, or free space on the disk of push_dir.",
+        )
+    if (limit := pushed.get("images_max")) and 100 * len(images) >= NEAR_LIMIT_PERCENT * limit:
+        yield Finding(
+            "push",
+            Level.WARNING,
+            f"The cluster has {len(images):,} of at most {limit:,} pushed names.",
+            "At the limit, pushes of new names are refused.",
+            "Run `skvaller remove '*' --older-than 30d`, and set push_expiry_days for future pushes.",
+        )
+
+
+def check_copies(facts: NodeFacts) -> Iterator[Finding]:
+    """Does every pushed image have its copies?"""
+    images = facts.pushed.get("images", ())
+    if lost := [each["name"] for each in images if each.get("lost")]:
+        yield Finding(
+            "push",
+            Level.PROBLEM,
+            f"No running node holds these pushed images: {_named(lost)}.",
+            "Pulls of them fail.",
+            "Start a node that holds them, load them again, or remove them with `skvaller remove`.",
+        )
+    short = [
+        each
+        for each in images
+        if len(each["holders"]) < each["copies_wanted"] and each["declined"] and not each.get("lost")
+    ]
+    if short:
+        node, reason = next(iter(short[0]["declined"].items()))
+        yield Finding(
+            "push",
+            Level.WARNING,
+            f"Too few nodes hold {_named([each['name'] for each in short])}: {node} declines a copy: {reason}.",
+            "These images are lost if the nodes that hold them are lost.",
+            "Free space or raise push_bytes_max on that node, or remove images. `skvaller images` lists all reasons.",
+        )
+
+
+def _named(names: Sequence[str]) -> str:
+    more = f" and {len(names) - IMAGES_NAMED_MAX} more" if len(names) > IMAGES_NAMED_MAX else ""
+    return ", ".join(names[:IMAGES_NAMED_MAX]) + more

@@ -1,0 +1,193 @@
+"""How a job agent downloads blobs, so that every job gets them and jobs cannot starve the nodes' pulls.
+
+A node has few upload slots, and a download holds one until its last byte. A node's own runtime reads fast, and asks for
+three layers at a time. A job may do neither. So a job agent:
+
+- downloads every blob whole and at full speed, and its clients read that copy.
+- downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait their turn.
+- passes a blob that it has no space for through from the registry, for each client and at that client's pace. No node
+  follows such a stream. Only if the registry fails does it come from a member, and then it needs a turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.ci.fair_semaphore import Turns
+from mirror.ci.rules import stays_with_mirror
+from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import ObservedBody
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
+from mirror.core.errors import NotFoundError, OverQuotaError, UnavailableError
+from mirror.core.oci import Kind
+from mirror.p2p.transfers.single_flight import Shared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.ci.tokens import Authenticated
+    from mirror.core.content.source import Body, Content, Request, Source
+    from mirror.core.oci import Descriptor, Digest
+    from mirror.p2p.transfers.single_flight import Transfers
+
+DOWNLOADS_MAX: Final = 2
+"""Half of a node's default upload slots. Two downloads fill a link, so raising it mostly takes slots from the nodes."""
+REGISTRY_DOWNLOADS_MAX: Final = 32
+REGISTRY_DOWNLOADS_PER_CLIENT_MAX: Final = 24
+"""Fewer than the store writes at a time (`mirror.stores.oci_layout.INGESTS_MAX`), so that it keeps every blob."""
+NO_SPACE_S: Final = 60.0
+"""How long a blob that did not fit is passed through before the agent tries to cache it again."""
+RETRY_PAUSES_S: Final[tuple[float, ...]] = (2.0, 4.0, 8.0, 16.0)
+"""Buildah and skopeo retry a registry's 429, but not the agent's 503, so the agent retries a blob for them. It retries
+other failures once, because one failed request would fail all the jobs that share it."""
+
+
+class Downloads:
+    """A `Source` in front of `pull`, which fills `store` and `transfers` from `peers` and `registries`.
+
+    `is_remote` says whether another member holds a blob that this agent lacks.
+    """
+
+    def __init__(
+        self,
+        pull: Source,
+        store: Source,
+        transfers: Transfers,
+        is_remote: Callable[[Digest], bool],
+        *,
+        peers: Source,
+        registries: Authenticated,
+    ) -> None:
+        self._pull = pull
+        self._store = store
+        self._transfers = transfers
+        self._is_remote = is_remote
+        self._registries = registries
+        self._direct = Shared(transfers, registries, registries)  # unlike `pull`, it ignores earlier errors
+        self._member_turns = Turns(DOWNLOADS_MAX, DOWNLOADS_MAX)
+        self._registry_turns = Turns(REGISTRY_DOWNLOADS_MAX, REGISTRY_DOWNLOADS_PER_CLIENT_MAX)
+        self._uncached = _PassThrough(registries, peers, self._member_turns)
+        self._starting: SingleFlight[tuple[Request, Content]] = SingleFlight()
+        self._no_space: Recent[bool] = Recent(NO_SPACE_S)
+        self._finishing: set[asyncio.Task[None]] = set()
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object. That takes no upload slot."""
+        try:
+            return await self._pull.resolve(request)
+        except OverQuotaError:
+            if not await self._registries.has_login(request.repository):
+                raise
+        return await self._registries.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object, if necessary after a wait. Raises `SourceError`."""
+        pauses_s = RETRY_PAUSES_S if request.kind is Kind.BLOB and stays_with_mirror(request) else ()
+        request = replace(request, user_agent="")  # for a runtime's name, `pull` would read ahead past the limit
+        try:
+            return await self._open(self._pull, request)
+        except UnavailableError as error:
+            failure = error
+        if isinstance(failure, OverQuotaError) and await self._registries.has_login(request.repository):
+            pauses_s = (0.0, *pauses_s)  # a node may have met the limit, without the account
+        for pause_s in pauses_s:
+            await asyncio.sleep(pause_s)
+            with suppress(OverQuotaError):
+                return await self._open(self._direct, request)
+        raise failure
+
+    async def _open(self, source: Source, request: Request) -> Content:
+        if request.kind is Kind.MANIFEST:
+            return await source.open(request)
+        with suppress(NotFoundError):
+            await self._store.resolve(request)
+            return await self._pull.open(request)
+        whole, started = request.in_part(None), None
+        if not self._no_space.get(request.digest):
+            started = await self._start_in_turn(source, whole)
+        if not self._no_space.get(request.digest):
+            with suppress(NotFoundError):  # the range is far ahead of the download
+                copy = await self._open_copy(request)
+                # The request that started the download is a cache miss, also if the blob is in the store by now.
+                return replace(started, positions=copy.positions, body=copy.body) if started else copy
+        return resuming(self._uncached, request, await self._uncached.open(request))
+
+    async def _open_copy(self, request: Request) -> Content:
+        if request.range is None:
+            return await self._pull.open(request)
+        return await self._transfers.join(request) or await self._store.open(request)
+
+    async def _start_in_turn(self, source: Source, request: Request) -> Content | None:
+        """Returns the source's closed response, unless another request started the download."""
+        digest = request.digest
+        async with AsyncExitStack() as turn:
+            if self._transfers.descriptor(request) is None and not self._is_remote(digest):
+                await turn.enter_async_context(self._registry_turns.take(digest))
+            # A member may have received the blob during that wait.
+            if self._transfers.descriptor(request) is None and self._is_remote(digest):
+                await turn.enter_async_context(self._member_turns.take(digest))
+            start = partial(self._start, source, request)
+            starter, content = await self._starting.run((request.repository, digest), start)
+            finishing = asyncio.create_task(self._hold_until_downloaded(turn.pop_all(), digest))
+        self._finishing.add(finishing)
+        finishing.add_done_callback(self._finishing.discard)
+        return content if starter is request else None
+
+    async def _start(self, source: Source, request: Request) -> tuple[Request, Content]:
+        """Start the download of a whole blob, or find that there is no space for it."""
+        content = await source.open(request)
+        size = content.descriptor.size
+        is_complete = content.source == "store" or (size is not None and size <= IN_MEMORY_BYTES_MAX)
+        fits = is_complete or self._transfers.run_ahead(request)
+        await content.body.aclose()
+        if not fits:
+            self._no_space.put(request.digest, True)
+            self._transfers.end_unread(request.repository.registry, [request.digest])
+        return request, content
+
+    async def _hold_until_downloaded(self, turn: AsyncExitStack, digest: Digest) -> None:
+        """A download continues without its clients, and so does its turn."""
+        async with turn:
+            for transfer in [each for _, each in self._transfers if each.content.descriptor.digest == digest]:
+                with suppress(UnavailableError):
+                    await transfer.reach(transfer.size - 1)
+
+
+class _PassThrough:
+    """The source of one client's own stream."""
+
+    def __init__(self, registries: Source, peers: Source, turns: Turns) -> None:
+        self._registries = registries
+        self._peers = peers
+        self._turns = turns
+
+    async def resolve(self, request: Request) -> Descriptor:
+        return await self._registries.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        request = replace(request, hashes=True)  # the client verifies it; here that would take 8 MB for each stream
+        try:
+            return await self._registries.open(request)
+        except UnavailableError:
+            with suppress(NotFoundError):
+                async with AsyncExitStack() as turn:
+                    await turn.enter_async_context(self._turns.take())
+                    content = await self._peers.open(request)
+                    content.body = _BodyWithTurn(content.body, turn.pop_all())
+                    return content
+            raise
+
+
+class _BodyWithTurn(ObservedBody):
+    def __init__(self, body: Body, turn: AsyncExitStack) -> None:
+        super().__init__(body)
+        self._turn = turn
+
+    async def aclose(self) -> None:
+        async with self._turn:
+            await super().aclose()

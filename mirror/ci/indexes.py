@@ -1,0 +1,93 @@
+"""Refuses an index at the pull limit if a job could not get its platform's manifest afterwards.
+
+Buildah, podman and skopeo stay with the host that served the index, and do not say which platform they want. Fetching
+every platform's manifest would count as a pull for each. So before it serves an index, the agent fetches:
+
+- the manifests for the platforms of the cluster's nodes, on which the jobs run;
+- any other manifest that it has recently failed to deliver, so that the retry of a cross-platform build works.
+
+If the rate limit prevents that, the job gets an error for the index, and asks the registry with its own login. After
+any other failure the registry would do no better, so one platform is enough.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.ci.rules import stays_with_mirror
+from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.core.content.manifest import descriptors, listed
+from mirror.core.content.platforms import best_first
+from mirror.core.content.source import MemoryBody, read_all
+from mirror.core.errors import OverQuotaError, SourceError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
+from mirror.upstream.error_responses import is_caused_by
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from mirror.core.content.manifest import Described
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor
+
+CHECK_S_MAX: Final = 3.0
+"""After this, the index is served. A rate limit shows sooner, and a higher value delays jobs during an outage."""
+MISSED_S: Final = 3600.0
+"""How long an index needs a manifest that a job could not get. Until then, jobs for other platforms are refused too."""
+MISSED_MAX: Final = 8
+"""How many such manifests are checked for one index."""
+
+
+class WholeIndexes:
+    """A `Source` in front of one that serves only manifests whose blobs are available. `platforms` are the nodes'."""
+
+    def __init__(self, source: Source, platforms: Callable[[], Iterable[str]]) -> None:
+        self._source = source
+        self._platforms = platforms
+        self._missed: Recent[bool] = Recent(MISSED_S)
+        self._fetching: SingleFlight[None] = SingleFlight()
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object without a check: these clients fetch manifests with GET."""
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. Raises `SourceError`, also for an index whose image cannot be delivered."""
+        if request.kind is Kind.BLOB or request.range or not (request.all_or_nothing and stays_with_mirror(request)):
+            return await self._source.open(request)
+        try:
+            content = await self._source.open(request)
+        except SourceError as error:
+            if is_caused_by(error, OverQuotaError):
+                self._missed.put((request.repository, request.reference), True)
+            raise
+        data = await read_all(content.body, MANIFEST_BYTES_MAX)
+        if any(each.kind is Kind.MANIFEST for each in listed(data)):
+            await self._check(request, descriptors(data))
+        content.body = MemoryBody(data)
+        return content
+
+    async def _check(self, index: Request, entries: list[Described]) -> None:
+        needed = [each for each in entries if self._missed.get((index.repository, each.digest))][:MISSED_MAX]
+        needed += [each for platform in self._platforms() for each in best_first(entries, platform)[:1]]
+        results = await asyncio.gather(*(self._failure(replace(index, reference=each.digest)) for each in needed))
+        for failure in filter(None, results):
+            if all(results) or is_caused_by(failure, OverQuotaError):
+                raise failure
+
+    async def _failure(self, manifest: Request) -> SourceError | None:
+        """Why a manifest is unavailable. One that the registry lacks too does not count."""
+
+        async def fetch() -> None:
+            await (await self._source.open(manifest)).body.aclose()
+
+        try:
+            async with asyncio.timeout(CHECK_S_MAX):
+                await self._fetching.run((manifest.repository, manifest.digest), fetch)
+        except TimeoutError:
+            pass
+        except SourceError as error:
+            return error if is_caused_by(error, UnavailableError) else None
+        return None

@@ -1,0 +1,162 @@
+"""The apps behind a job agent's two ports, and the middleware that stands between them and the pod network."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NoReturn
+from urllib.parse import parse_qs
+
+from starlette.datastructures import Headers
+from starlette.middleware import Middleware
+from starlette.responses import JSONResponse
+
+from mirror.ci.fair_semaphore import CLIENT, Turns
+from mirror.ci.indexes import WholeIndexes
+from mirror.core.errors import NotFoundError
+from mirror.core.http_server.request_limits import LARGE_BODY
+from mirror.core.oci import is_registry
+from mirror.pull.complete_images import AllOrNothing
+from mirror.pull.docker_referrers import DockerReferrersMiddleware
+from mirror.pull.oci_api.endpoints import create_registry
+from mirror.pull.oci_api.request import read_path
+from mirror.push.token import read_token
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from mirror.core.content.source import Source
+    from mirror.core.content.trace import Observer
+    from mirror.core.http_server.request_limits import RefusalObserver
+    from mirror.push.service import PushService
+    from mirror.push.token import PushTokens
+    from mirror.upstream.source import Upstream
+
+RUNNING_MAX: Final = 192
+RUNNING_PER_CLIENT_MAX: Final = 128
+"""How many blob transfers run on one port, and for one address. As many other requests run beside them, and the rest
+waits. A blob that passes through takes more than 1 MiB of memory for each transfer."""
+REQUESTS_MAX: Final = 1920
+REQUESTS_PER_CLIENT_MAX: Final = 1024
+"""The hard limits on running and waiting requests. A port has
+`mirror.core.http_server.request_limits.CONNECTIONS_MAX`.
+"""
+NEW_PULLS_SHARE: Final = 0.75
+"""From this share of a hard limit on, the mirror port refuses tags. The rest is for the images that it has begun."""
+BLOB_WAIT_S_MAX: Final = 1800.0
+"""How long a request may wait for the downloads before its own."""
+
+
+def create_mirror_app(
+    public: Source,
+    platforms: Callable[[], Iterable[str]],
+    observer: Observer,
+    refusals: RefusalObserver,
+    upstream: Upstream,
+) -> ASGIApp:
+    """The mirror port, for jobs on nodes with these `platforms`. It never answers 401 and serves no lists."""
+    middleware = [
+        Middleware(LimitMiddleware, refusals, NEW_PULLS_SHARE),
+        Middleware(DockerHubMiddleware),
+        Middleware(DockerReferrersMiddleware, upstream),
+    ]
+    source = WholeIndexes(AllOrNothing(public), platforms)
+    return create_registry(source, observer, middleware, blob_wait_s=BLOB_WAIT_S_MAX)
+
+
+def create_push_app(
+    push: PushService, pull: Source, tokens: PushTokens, observer: Observer, refusals: RefusalObserver
+) -> ASGIApp:
+    """The push port. It serves only pushed names, and every request needs the push token."""
+    pushed = push.for_clients(pull, _NoMirror(), _NoMirror())
+    middleware = [
+        Middleware(PushTokenMiddleware, refusals, tokens),
+        Middleware(LimitMiddleware, refusals),
+        Middleware(push.api.in_front_of),
+    ]
+    return create_registry(pushed, observer, middleware, lists=pushed)
+
+
+class LimitMiddleware:
+    """Makes requests wait their turn, and answers 503 at the hard limits, or for a tag at `tags_share` of them."""
+
+    def __init__(self, app: ASGIApp, refusals: RefusalObserver, tags_share: float = 1.0) -> None:
+        self._app = app
+        self._refusals = refusals
+        self._tags_share = tags_share
+        self._requests: Counter[str] = Counter()
+        # A transfer can take minutes, and clients do not wait that long for a manifest.
+        self._transfers = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
+        self._others = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass the request on in its turn, or answer 503."""
+        if scope["path"] == "/v2/":  # the readiness probe: a busy agent must stay in its Service
+            await self._app(scope, receive, send)
+            return
+        address, asked = (scope.get("client") or [""])[0], read_path(scope["path"])
+        share = self._tags_share if asked and ":" not in asked.reference else 1.0
+        if self._requests[address] >= share * REQUESTS_PER_CLIENT_MAX or self._requests.total() >= share * REQUESTS_MAX:
+            self._refusals.refused("busy")
+            await _error(503, "UNAVAILABLE", "too many requests are waiting; add job agents")(scope, receive, send)
+            return
+        is_transfer = "/blobs/" in scope["path"] and scope["method"] in {"GET", "PUT", "PATCH"}
+        CLIENT.set(address)
+        self._requests[address] += 1
+        try:
+            async with (self._transfers if is_transfer else self._others).take():
+                await self._app(scope, receive, send)
+        finally:
+            self._requests -= Counter([address])  # this also deletes a count of zero
+
+
+class DockerHubMiddleware:
+    """Treats a request that names no registry as one for Docker Hub, as Docker's `--registry-mirror` means it."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass the request on, with the registry in its path."""
+        rest = scope["path"].removeprefix("/v2/")
+        is_named = "ns" in parse_qs(scope["query_string"].decode("latin-1")) or is_registry(rest.partition("/")[0])
+        if rest not in {"", scope["path"]} and not is_named:
+            scope = {**scope, "path": f"/v2/docker.io/{rest}"}
+        await self._app(scope, receive, send)
+
+
+class PushTokenMiddleware:
+    """Requires the push token, for reading too."""
+
+    def __init__(self, app: ASGIApp, refusals: RefusalObserver, tokens: PushTokens) -> None:
+        self._app = app
+        self._refusals = refusals
+        self._tokens = tokens
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass the request on, or answer 401."""
+        token = read_token(Headers(scope=scope).get("authorization", ""))
+        if self._tokens.accepts(token):
+            scope[LARGE_BODY] = True  # otherwise the server would time out an upload that waits its turn
+            await self._app(scope, receive, send)
+            return
+        if token:  # every client first asks without one
+            self._refusals.refused("token")
+        response = _error(401, "UNAUTHORIZED", "log in with any user name, and `skvaller token` as the password")
+        response.headers["WWW-Authenticate"] = 'Basic realm="skvaller"'
+        await response(scope, receive, send)
+
+
+class _NoMirror:
+    """The push port's source for names that do not take pushes."""
+
+    async def resolve(self, request: object) -> NoReturn:
+        raise NotFoundError("this port serves only pushed images; begin the image's path with skvaller.internal/")
+
+    open = list = resolve
+
+
+def _error(status: int, code: str, message: str) -> JSONResponse:
+    headers = {"Docker-Distribution-Api-Version": "registry/2.0"}
+    return JSONResponse({"errors": [{"code": code, "message": message}]}, status, headers)

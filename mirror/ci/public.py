@@ -1,0 +1,157 @@
+"""What the mirror port serves: objects that a listed registry serves to anyone.
+
+Nodes also hold private images, and a public manifest can list any digest. So the registry must confirm every single
+object, in the requested repository, to an anonymous client:
+
+| the newest proof is | the agent |
+|---|---|
+| from today | serves the object |
+| older (`mirror.ci.proofs`) | asks the registry, and serves the object unless the registry refuses it |
+| missing | asks the registry, and serves the object only if the registry confirms it |
+
+The client's credentials are dropped, and a refusal becomes a 404 without the challenge. The client then asks the
+registry itself, with its own login.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.ci.tokens import Tokens
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
+from mirror.core.oci import Digest, Kind
+from mirror.upstream.error_responses import is_caused_by
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from mirror.ci.proofs import Proofs
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Reference, Repository, Tag
+    from mirror.upstream.source import Attesting
+
+RENEWAL_S_MAX: Final = 1.0
+"""How long a client waits for the registry to renew an older proof. A later answer is kept for the next client."""
+AVAILABLE_S: Final = 30.0
+"""How long a blob counts as available after a source has described it. Each job would otherwise ask for each blob."""
+
+_NOT_PUBLIC: Final = "the registry does not serve this to anonymous clients; pull it from the registry"
+
+
+class PublicSource:
+    """A `Source` for untrusted clients. `objects` serves digests, and `tags` resolves tags.
+
+    `allows` says whether the operator's settings let this port serve a name. `last_known` returns what a tag means
+    while its registry is unavailable. `clock` is in seconds of Unix time. `anonymous` shares tokens with downloads.
+    """
+
+    def __init__(
+        self,
+        objects: Source,
+        tags: Source,
+        registries: Attesting,
+        proofs: Proofs,
+        *,
+        anonymous: Tokens | None = None,
+        allows: Callable[[Repository, Reference], bool],
+        last_known: Callable[[Repository, Tag], Digest | None],
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._objects = objects
+        self._tags = tags
+        self._registries = registries
+        self._proofs = proofs
+        self._allows = allows
+        self._last_known = last_known
+        self._clock = clock
+        self._anonymous = anonymous or Tokens(
+            lambda repository, challenge, _: registries.token_for_anybody(repository.registry, challenge)
+        )
+        self._proving: SingleFlight[None] = SingleFlight()
+        self._describing: SingleFlight[Descriptor] = SingleFlight()
+        self._blobs: Recent[Descriptor] = Recent(AVAILABLE_S)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe a public object. Raises `NotFoundError` or `UnavailableError`."""
+        with _errors_for_jobs(request):
+            request = await self._admit(request)
+            key = _key(request)
+            return self._blobs.get(key) or await self._describing.run(key, partial(self._describe, request))
+
+    async def open(self, request: Request) -> Content:
+        """Open a public object. Raises `NotFoundError` or `UnavailableError`."""
+        with _errors_for_jobs(request):
+            return await self._objects.open(await self._admit(request))
+
+    async def _admit(self, request: Request) -> Request:
+        """The request by digest, if that object is public."""
+        if not self._allows(request.repository, request.reference):
+            raise NotFoundError(f"{request.repository} is not mirrored for jobs; see the setting job_registries")
+        # With all_or_nothing, `mirror.pull.sources` expects no commit and so suspects no peer when none follows.
+        request = replace(request, authorization=None, protection="", all_or_nothing=True)
+        try:
+            request = request.by_digest(await self._digest(request))
+            await self._require_proof(request)
+        except (NotFoundError, RefusedError) as error:  # their messages can name the digest behind a private tag
+            raise NotFoundError(_NOT_PUBLIC) from error
+        except SourceError as error:
+            registry = request.repository.registry
+            raise UnavailableError(f"{registry} is unavailable, and this is not known to be public") from error
+        return replace(request, confirmed_public=True)
+
+    async def _digest(self, request: Request) -> Digest:
+        if isinstance(request.reference, Digest):
+            return request.reference
+        try:
+            return (await self._anonymous.ask(self._tags.resolve, request)).digest
+        except UnavailableError:  # `tags` gives up if only the token server is down, or if the registry is protected
+            if (digest := self._last_known(request.repository, request.reference)) is None:
+                raise
+            return digest
+
+    async def _require_proof(self, request: Request) -> None:
+        age_days = self._proofs.age_days(request, self._clock())
+        prove = partial(self._prove, request.in_part(None))
+        if age_days is None:
+            await self._proving.run(_key(request), prove)
+        elif age_days:
+            with suppress(UnavailableError, TimeoutError):
+                async with asyncio.timeout(RENEWAL_S_MAX):
+                    await self._proving.run(_key(request), prove)
+
+    async def _prove(self, request: Request) -> None:
+        self._remember(request, await self._anonymous.ask(self._registries.authorize, request))
+        self._proofs.add(request, self._clock())
+
+    async def _describe(self, request: Request) -> Descriptor:
+        descriptor = await self._objects.resolve(request)
+        self._remember(request, descriptor)
+        return descriptor
+
+    def _remember(self, request: Request, descriptor: Descriptor) -> None:
+        if request.kind is Kind.BLOB:  # at its pull limit, a registry still describes manifests that it does not serve
+            self._blobs.put(_key(request), descriptor)
+
+
+def _key(request: Request) -> tuple[Repository, Kind, Digest]:
+    return request.repository, request.kind, request.digest
+
+
+@contextmanager
+def _errors_for_jobs(request: Request) -> Iterator[None]:
+    """Drop a refusal's challenge, and name a rate limit: Docker prints the mirror's error instead of the registry's."""
+    try:
+        yield
+    except RefusedError as refusal:
+        raise NotFoundError(_NOT_PUBLIC) from refusal
+    except UnavailableError as error:
+        if is_caused_by(error, OverQuotaError):
+            limit = f"toomanyrequests: the pull rate limit of {request.repository.registry} is reached"
+            raise OverQuotaError(f"{limit}; log in, or give the job agents a login (job_auth_file)") from error
+        raise

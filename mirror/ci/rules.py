@@ -1,0 +1,38 @@
+"""What the mirror port decides without I/O: which names it serves, and which clients depend on it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Reference, Repository
+    from mirror.pull.policy import Policy
+    from mirror.upstream.endpoints import Registries
+
+
+@dataclass(frozen=True, slots=True)
+class JobRules:
+    """`listed` is the setting `job_registries`, and `pushed` has the registries that take pushes."""
+
+    listed: Container[str]
+    pushed: Container[str]
+    registries: Registries
+    policy: Callable[[], Policy]
+
+    def allows(self, repository: Repository, reference: Reference) -> bool:
+        """Whether the name is mirrored, and its registry's answer to the agent would be its answer to anyone."""
+        registry = repository.registry
+        if registry not in self.listed or registry in self.pushed:
+            return False
+        endpoint = self.registries.endpoints(registry)[-1]
+        has_credentials = endpoint.headers or endpoint.client_certificates
+        return not has_credentials and self.policy().mirrors(repository, reference)
+
+
+def stays_with_mirror(request: Request) -> bool:
+    """Whether the client may be one that cannot fall back to the registry in the middle of an image."""
+    return not request.user_agent.startswith(("docker/", "containerd/", "buildkit/"))

@@ -1,0 +1,118 @@
+"""The tokens with which a job agent asks registries: anonymous ones, and those of the operator's account.
+
+The account (`job_auth_file`) only raises the pull limit. It is used for an object only after the registry has confirmed
+that object to an anonymous client (`Request.confirmed_public`), so its private images stay private. If the account
+does not work, the agent downloads anonymously.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.upstream.challenge import Challenge
+from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Repository
+
+T = TypeVar("T")
+
+TOKEN_S_MAX: Final = 3600.0
+"""How long a token is cached. The registry's 401 replaces it sooner."""
+LOGIN_PAUSE_S: Final = 300.0
+"""How long a password is not used after it failed. Registries lock an account that fails too often."""
+
+log = logging.getLogger("mirror.jobs.tokens")
+
+
+class Tokens:
+    """One token for each repository. `fetch` answers a challenge, and is told whether the registry itself sent it."""
+
+    def __init__(self, fetch: Callable[[Repository, Challenge, bool], Awaitable[str]]) -> None:
+        self._fetch = fetch
+        self._headers: Recent[str] = Recent(TOKEN_S_MAX)
+        self._fetching: SingleFlight[None] = SingleFlight()
+
+    async def ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
+        """Ask with the cached token, and once more with a new one if the registry wants that. Raises `SourceError`."""
+        repository = request.repository
+        header = self._headers.get(repository)
+        try:
+            return await ask(replace(request, authorization=header))
+        except RefusedError as refusal:
+            if refusal.status != 401 or (challenge := Challenge.find(refusal.headers)) is None:
+                raise
+            from_registry = REDIRECTED_HEADER not in dict(refusal.headers)
+        if self._headers.get(repository) in {header, None}:  # otherwise another request has renewed it meanwhile
+            await self._fetching.run(repository, partial(self._renew, repository, challenge, from_registry))
+        return await ask(replace(request, authorization=self._headers.get(repository)))
+
+    async def _renew(self, repository: Repository, challenge: Challenge, from_registry: bool) -> None:
+        self._headers.put(repository, f"Bearer {await self._fetch(repository, challenge, from_registry)}")
+
+
+class Authenticated:
+    """The registries as a `Source` that adds the agent's own token to requests for confirmed objects.
+
+    It is the last step before the registry, so a download that waited or resumes still has a valid token.
+    `get_token` is `mirror.upstream.source.Upstream.token`, and `find_login` returns a Basic header, if there is one.
+    """
+
+    def __init__(
+        self,
+        upstream: Source,
+        get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
+        find_login: Callable[[Repository], Awaitable[str | None]],
+    ) -> None:
+        self.anonymous = Tokens(lambda repository, challenge, _: get_token(repository.registry, challenge, None))
+        self._account = Tokens(self._log_in)
+        self._upstream = upstream
+        self._get_token = get_token
+        self._find_login = find_login
+        self._failed: Recent[bool] = Recent(LOGIN_PAUSE_S)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the registries do."""
+        return await self._ask(self._upstream.resolve, request)
+
+    async def open(self, request: Request) -> Content:
+        """As the registries do."""
+        return await self._ask(self._upstream.open, request)
+
+    async def has_login(self, repository: Repository) -> bool:
+        """Whether downloads from this repository use the account now."""
+        login = await self._find_login(repository)
+        return login is not None and not self._failed.get((repository.registry, login))
+
+    async def _ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
+        if not request.confirmed_public:
+            return await ask(request)
+        if await self.has_login(request.repository):
+            with suppress(RefusedError, OverQuotaError):  # the account has permissions and a limit of its own
+                return await self._account.ask(ask, request)
+        return await self.anonymous.ask(ask, request)
+
+    async def _log_in(self, repository: Repository, challenge: Challenge, from_registry: bool) -> str:
+        registry, login = repository.registry, await self._find_login(repository)
+        if not from_registry:  # a host that the registry redirects to must not get the password
+            raise RefusedError(401)
+        try:
+            return await self._get_token(registry, challenge, login)
+        except OutageError:
+            raise
+        except UnavailableError as error:
+            self._failed.put((registry, login), True)
+            log.warning(
+                "cannot log in to %s, so downloads are anonymous for %.0f s: %s. Check the login in job_auth_file",
+                *(registry, LOGIN_PAUSE_S, error),
+            )
+            raise RefusedError(401) from error

@@ -1,0 +1,28 @@
+"""`skvaller demo`: see it work on one machine."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mirror.commands import Commands
+
+if TYPE_CHECKING:
+    import argparse
+
+
+def add(commands: Commands[argparse.ArgumentParser]) -> None:
+    """Declare the command."""
+    demo = commands.add_parser(
+        "demo",
+        help="run a demo with a registry and four agents on this machine",
+        description="Start a registry with a new image and four agents on loopback; pull on three, the last time with "
+        "the registry stopped; have the fourth fetch the image before it is pulled. Nothing but Python is needed.",
+    )
+    demo.add_argument("--once", action="store_true", help="exit after the pulls, with 0 if every digest was right")
+    demo.set_defaults(run=_run)
+
+
+def _run(options: argparse.Namespace) -> int:
+    from mirror.commands.demo.run import run_demo
+
+    return run_demo(once=options.once)

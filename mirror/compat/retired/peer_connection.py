@@ -1,0 +1,268 @@
+"""The connections of the former peer client. `mirror.core.http_client.connection` has replaced them.
+
+A program can still pass one to `PeerClient.keep` or to `PeerResponse`. `keep` and `init_response` adapt it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from functools import cached_property
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.http_response import reason
+from mirror.core.content.throughput import received_on
+from mirror.core.errors import UnavailableError
+from mirror.core.http_client import connection as http1
+from mirror.core.http_client.connection import READ_BYTES
+from mirror.core.http_client.messages import ResponseParser
+from mirror.core.http_client.response import Response
+from mirror.p2p.peers.connection import BODY_SILENCE_S, CONNECT_S, HANDSHAKE_S, UnreachableError, open_socket
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.http_client.pool import Pool
+    from mirror.p2p.peers.client import PeerClient
+    from mirror.p2p.peers.connection import Place
+
+CHUNK_BYTES: Final = 256 * 1024
+
+
+class Connection(Protocol):
+    """What both kinds have in common."""
+
+    place: Place
+    used: bool
+    """Whether it has had an answer before."""
+    failure: str
+    """Why the body ended early."""
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it. Raises `OSError`."""
+        ...
+
+    async def receive(self) -> bytes:
+        """Some bytes, at least one. Raises `OSError`; `ConnectionResetError` at the end."""
+        ...
+
+    def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """The next `length` bytes in pieces; fewer when it breaks off, and then `failure` says why."""
+        ...
+
+    def received(self) -> int | None:
+        """How many bytes came on it since it was opened, also of what is not taken yet; None where that is unknown."""
+        ...
+
+    def is_quiet(self) -> bool:
+        """Whether it is still open, and nothing came that nobody asked for."""
+        ...
+
+    def cut(self) -> None:
+        """Let the body end here, for whoever takes it."""
+        ...
+
+    def close(self) -> None:
+        """Close it at once."""
+        ...
+
+
+async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CONNECT_S) -> Connection:
+    """Connect. Raises `UnavailableError`."""
+    if place[0] == "https" and tls is None:
+        raise UnavailableError("it speaks TLS, for which this agent has no certificate")
+    plain = await open_socket(place, within_s)
+    if place[0] == "http":
+        return PlainConnection(place, plain)
+    assert tls is not None
+    reader, writer = await asyncio.open_connection(sock=plain)
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await writer.start_tls(tls, server_hostname="peer")
+    except BaseException as error:
+        writer.transport.abort()
+        if isinstance(error, OSError):
+            raise UnreachableError(reason(error)) from error
+        raise
+    return TlsConnection(place, reader, writer)
+
+
+def keep(self: PeerClient, connection: PlainConnection | TlsConnection) -> None:
+    """`PeerClient.keep`: take a connection that is at the exact end of a response, for the next request."""
+    connection.used = True
+    self._pool._servers[connection.adapted] = connection.place  # noqa: SLF001
+    self._pool.keep(connection.adapted)
+
+
+def init_response(  # noqa: PLR0917 - the released arguments
+    self: Response,
+    client: PeerClient,
+    connection: PlainConnection | TlsConnection,
+    head: Any,
+    length: int,
+    ahead: bytes,
+) -> None:
+    """`PeerResponse` with its released arguments. `head` has a `status`, `headers` and `keep_alive`."""
+    parser = ResponseParser(READ_BYTES, has_body=True)
+    parser.status, parser.headers, parser.keeps_connection = head.status, head.headers, head.keep_alive
+    parser.length = length
+    parser.advance(len(ahead))
+    pool = cast("Pool", SimpleNamespace(keep=lambda _: client.keep(connection)))
+    Response.__init__(self, pool, connection.adapted, parser, length, ahead)
+    self.splices, self.silence_s = True, BODY_SILENCE_S
+
+
+class PlainConnection:
+    """A plain non-blocking socket."""
+
+    def __init__(self, place: Place, plain: socket.socket) -> None:
+        self.place = place
+        self.used = False
+        self.failure = ""
+        self._socket = plain
+
+    @cached_property
+    def adapted(self) -> http1.Connection:
+        """The same connection, as today's client uses it."""
+        return http1.Connection(self._socket)
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it."""
+        await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def receive(self) -> bytes:
+        """Some bytes."""
+        data = await asyncio.get_running_loop().sock_recv(self._socket, READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection")
+        return data
+
+    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """All of it as one piece."""
+        piece = SocketPiece(self._socket, length, BODY_SILENCE_S)
+        yield piece
+        self.failure = piece.failure
+
+    def received(self) -> int | None:
+        """As the kernel says."""
+        return received_on(self._socket)
+
+    def is_quiet(self) -> bool:
+        """Whether there is nothing to read, not even an end."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        return False
+
+    def cut(self) -> None:
+        """Shut it down: whoever reads from it finds its end."""
+        with suppress(OSError):  # it is closed already
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close it."""
+        self._socket.close()
+
+
+class TlsConnection:
+    """A stream under TLS."""
+
+    def __init__(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.place = place
+        self.used = False
+        self.failure = ""
+        self._reader = reader
+        self._writer = writer
+        self._received = 0
+
+    @cached_property
+    def adapted(self) -> http1.Connection:
+        """The same connection, as today's client uses it."""
+        return _AdaptedTls(self)
+
+    async def send(self, data: bytes) -> None:
+        """Send all of it."""
+        self._writer.write(data)
+        await self._writer.drain()
+
+    async def receive(self) -> bytes:
+        """Some bytes."""
+        data = await self._reader.read(READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection")
+        return data
+
+    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
+        """The bytes as they come."""
+        try:
+            while length:
+                async with asyncio.timeout(BODY_SILENCE_S):
+                    chunk = await self._reader.read(min(length, CHUNK_BYTES))
+                if not chunk:
+                    self.failure = "it closed the connection"
+                    return
+                length -= len(chunk)
+                self._received += len(chunk)
+                yield chunk
+        except TimeoutError:
+            self.failure = f"it was silent for {BODY_SILENCE_S:g} s"
+        except OSError as error:
+            self.failure = reason(error)
+
+    def received(self) -> int | None:
+        """What was read of bodies."""
+        return self._received
+
+    def is_quiet(self) -> bool:
+        """Whether it has not ended. What came unasked is no answer, and is found out when one is read."""
+        return not (self._reader.at_eof() or self._writer.is_closing() or self._reader.exception())
+
+    def cut(self) -> None:
+        """Close it: whoever reads from it finds its end."""
+        self.close()
+
+    def close(self) -> None:
+        """Close it, without the farewell that TLS has."""
+        self._writer.transport.abort()
+        if "adapted" in vars(self):
+            self.adapted.socket.close()
+
+
+class _AdaptedTls(http1.Connection):
+    """The stream moves the bytes. `socket` is a duplicate of its descriptor, for socket options and for `cut`."""
+
+    def __init__(self, stream: TlsConnection) -> None:
+        try:
+            duplicate = stream._writer.get_extra_info("socket").dup()  # noqa: SLF001
+        except (AttributeError, OSError):  # the stream is closed, but may still have buffered bytes
+            duplicate = socket.socket()
+        super().__init__(duplicate)
+        self._stream = stream
+
+    @property
+    def is_plain(self) -> bool:
+        return False
+
+    async def send(self, data: bytes) -> None:
+        await self._stream.send(data)
+
+    async def receive(self, size: int = READ_BYTES) -> bytes:
+        return await self._stream._reader.read(size)  # noqa: SLF001
+
+    def poll(self, size: int = READ_BYTES) -> bytes:
+        """Nothing: a stream cannot be read without waiting."""
+        return b""
+
+    def is_quiet(self) -> bool:
+        return self._stream.is_quiet()
+
+    def close(self) -> None:
+        self._stream.close()

@@ -1,0 +1,13 @@
+"""Former constants, whose values are now the defaults of `mirror.p2p.peers.health.Timing`."""
+
+from typing import Final
+
+from mirror.p2p.peers.health import TIMING
+
+ANSWER_S: Final = TIMING.answer_s
+LATE_ANSWER_S: Final = TIMING.busy_answer_s
+SILENT_S: Final = TIMING.reask_s
+TIMES: Final = TIMING.pace_factor
+AHEAD_BYTES: Final = TIMING.buffered_bytes
+FAIR_S: Final = TIMING.fair_s
+SLOW_S: Final = TIMING.avoid_s

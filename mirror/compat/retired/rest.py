@@ -1,0 +1,19 @@
+"""Opens the rest of a blob behind its pieces. The agent leaves that to `mirror.core.content.resuming`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mirror.core.content.resuming import resuming
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Content, Request, Source
+
+
+async def open_rest(source: Source, request: Request) -> Content:
+    """Open the requested rest of a blob as a stream, without the pieces that have arrived meanwhile."""
+    content = await source.open(request.behind_pieces())
+    if request.gaps is None or not content.positions:
+        return content
+    content.only_reader = False
+    return resuming(source, request, content, request.range.first if request.range else 0)

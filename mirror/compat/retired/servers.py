@@ -1,0 +1,61 @@
+"""The released `create_servers`, on top of `mirror.app.services`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from mirror.app.agent import (
+    Agent,
+    Task,
+)
+from mirror.app.services import create_services
+from mirror.p2p.cluster.rejection_log import Refusals
+from mirror.p2p.discovery.join_diagnosis import Joining
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AsyncExitStack
+
+    from gossip import ClusterSecret, Node
+    from mirror.config.reload import LiveSettings
+    from mirror.config.settings.settings import Settings
+    from mirror.core.disk import DiskGuard
+    from mirror.core.http_server.listener import HttpServer
+    from mirror.core.observability.metrics import Metrics
+    from mirror.p2p.cluster.index import Cluster
+    from mirror.p2p.peers.quarantine import Quarantine
+    from mirror.stores import Store
+
+
+async def create_servers(
+    stack: AsyncExitStack,
+    live: LiveSettings,
+    settings: Settings,
+    metrics: Metrics,
+    *,
+    store: Store,
+    node: Node,
+    cluster: Cluster,
+    quarantine: Quarantine | None = None,
+    secret: ClusterSecret | None,
+    stopping: Callable[[], bool],
+    joining: Joining | None = None,
+    refusals: Refusals | None = None,
+    suspicion: Quarantine | None = None,
+    later: list[Task] | None = None,
+    before_leaving: list[Task] | None = None,
+    guard: DiskGuard | None = None,
+) -> list[HttpServer]:
+    """The listeners of `create_services`. Its tasks are appended to `later` and `before_leaving`."""
+    quarantine = quarantine or suspicion
+    assert quarantine is not None, "a quarantine is required"
+    joining, refusals = joining or Joining(node, lambda: settings.seeds, secret), refusals or Refusals()
+    agent = Agent(live, settings, metrics, store, node, cluster, quarantine, secret, stopping, joining, refusals)
+    agent = replace(agent, guard=guard or agent.guard)
+    services = await create_services(stack, agent)
+    if later is not None:
+        later += services.tasks
+    if before_leaving is not None:
+        before_leaving += services.before_leaving
+    return services.listeners

@@ -1,0 +1,146 @@
+"""Reads an object from the response of any HTTP client. The agent uses `mirror.core.http_client.response` instead."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
+
+from mirror.core.content.http_response import Head, read_head, reason
+from mirror.core.content.socket_to_file import gathering, worth_waking
+from mirror.core.content.source import Content
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
+from mirror.core.errors import NoBodyError, UnavailableError
+from mirror.core.oci import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.source import Request
+
+SILENCE_S: Final = 330.0
+"""How long a server may pause within a body. This is longer than the five minutes that containerd waits by default
+(`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
+
+GATHER_BYTES: Final = 512 * 1024
+"""A body is read when so much has come, fewer at both ends, or anything after
+`mirror.core.content.socket_to_file.GATHER_S`. More takes room in the connection's window, which a distant registry
+needs.
+"""
+RECORD_BYTES: Final = 20 * 1024
+"""So much of what has come may not count, since it is in a TLS record that has not come whole."""
+
+
+class Incoming(Head, Protocol):
+    """An answer whose head has come, whichever client reads it."""
+
+    def at_hand(self) -> bytes:
+        """The next bytes of the body that have been taken from the connection, if any. May raise `OSError`."""
+        ...
+
+    async def read(self, silence_s: float | None = None) -> bytes:
+        """The next bytes; none at the end. They may take so long, or as long as the client allows. Raises `OSError`."""
+        ...
+
+    def wake_for(self, size: int) -> None:
+        """See `mirror.core.content.socket_to_file.wake_for`."""
+        ...
+
+    def close(self) -> None:
+        """Want nothing more of it; its connection is kept if all has come."""
+        ...
+
+
+class StreamedBody:
+    """The body of an HTTP response from `skip` on, `length` bytes (None: to its end); the first chunk is at hand.
+
+    The server may pause for `silence_s`; None means as long as the HTTP client waits for a response.
+    """
+
+    def __init__(self, response: Incoming, skip: int, length: int | None, silence_s: float | None = SILENCE_S) -> None:
+        self._response = response
+        self._silence_s = silence_s
+        self._skip = skip
+        self._length = length
+        self._first = b""
+
+    async def start(self) -> None:
+        """Wait for the first bytes, as long as the client allows. Raises `NoBodyError`."""
+        if self._length != 0:
+            try:
+                self._first = await self._response.read(None)
+            except OSError as error:
+                raise NoBodyError(f"reading the body: {reason(error)}") from error
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes asked for; raises `UnavailableError` when the server breaks off."""
+        left = self._length
+        chunk = self._first
+        self._first = b""
+        while chunk:
+            skipped = min(self._skip, len(chunk))
+            self._skip -= skipped
+            part = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
+            yield part  # empty while bytes are skipped: the resume loop sees that the server is not silent
+            if left is not None:
+                left -= len(part)
+                if left == 0:
+                    return
+            chunk = self._at_hand() or await self._gathered(left)
+        if left:
+            raise UnavailableError(f"the body ended {left} bytes early")
+
+    def _at_hand(self) -> bytes:
+        """What has been taken from the connection."""
+        try:
+            return self._response.at_hand()
+        except OSError as error:
+            raise UnavailableError(f"reading the body: {reason(error)}") from error
+
+    async def _gathered(self, left: int | None) -> bytes:
+        """The next bytes, of which `left` are to come: many at a time, since each time costs more than they do."""
+        if left is None or self._length is None:  # its end would be seen late
+            return await self._read(self._silence_s)
+        size = min(GATHER_BYTES, worth_waking(self._length - left, left - RECORD_BYTES))
+        if size <= 0:
+            return await self._read(self._silence_s)
+        with gathering(self._response.wake_for, size):
+            return await self._read(self._silence_s)
+
+    async def _read(self, silence_s: float | None) -> bytes:
+        try:
+            return await self._response.read(silence_s)
+        except OSError as error:
+            raise UnavailableError(f"reading the body: {reason(error)}") from error
+
+    async def aclose(self) -> None:
+        """Give the connection back if all of the body has come, else close it."""
+        self._response.close()
+
+
+async def open_streamed(request: Request, response: Incoming, origin: str, silence_s: float = SILENCE_S) -> Content:
+    """Make a content of a response to a GET by digest that `OPENED` names; the first bytes are awaited.
+
+    Closes the response and raises `UnavailableError` when it is of no use.
+    """
+    try:
+        descriptor, positions, skip = read_head(request, response)
+        # The runtime gets no status line before a small object is complete, so it would not wait any longer.
+        is_small = request.kind is Kind.MANIFEST or (descriptor.size or inf) <= IN_MEMORY_BYTES_MAX
+        length = None if positions is None else len(positions)
+        body = StreamedBody(response, skip, length, None if is_small else silence_s)
+        await body.start()
+    except BaseException:
+        response.close()
+        raise
+    return Content(descriptor, positions, body, origin)
+
+
+async def read_whole(response: Incoming, bytes_max: int) -> bytes:
+    """The whole body of an answer that is no object. Raises `OSError`, and ValueError when it is too large."""
+    data = bytearray()
+    while chunk := await response.read():
+        data += chunk
+        if len(data) > bytes_max:
+            raise ValueError(f"an answer of more than {bytes_max} bytes")
+    return bytes(data)

@@ -1,0 +1,96 @@
+"""The agent as a mirror of Docker Hub in Docker's daemon.json, for engines that read no hosts.toml.
+
+JSON has no comments that could mark our entry, so the record remembers it, with the text that the file had before.
+If nobody has edited the file since, that text is restored byte for byte. Otherwise only our entry is removed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from mirror.config.runtimes.atomic_files import (
+    Action,
+    Change,
+    create,
+    guarded,
+    missing_directories,
+    read,
+    remove,
+    replace,
+)
+from mirror.config.runtimes.docker_config import MIRRORS, parse_daemon_json
+
+if TYPE_CHECKING:
+    from mirror.config.installation.record import Record
+
+NOTE: Final = "daemon_json"
+
+
+def add_mirror(record: Record, file: Path, mirror: str) -> Change:
+    """Put `mirror` before the other mirrors. Call `remove_mirror` first if another one was added earlier."""
+    real = Path(os.path.realpath(file))
+    return guarded(real, partial(_add, record, real, mirror))
+
+
+def added_mirror(record: Record) -> str:
+    """The mirror that was added; "" if none was."""
+    return str(record.note(NOTE).get("mirror", ""))
+
+
+def remove_mirror(record: Record, *, keep_key: bool = False) -> Change | None:
+    """Undo `add_mirror`; None if there is nothing to undo.
+
+    With `keep_key` the file still has a list of mirrors, be it empty, and a second call completes the work. When Docker
+    reloads the file, it keeps the old value of a key that is missing.
+    """
+    if not (note := record.note(NOTE)):
+        return None
+    file = Path(note["file"])
+    change = guarded(file, partial(_remove, record, file, keep_key=keep_key))
+    if not change.failed and not keep_key:
+        record.remember(NOTE, {})
+    return change
+
+
+def _add(record: Record, file: Path, mirror: str) -> Change:
+    old = read(file)
+    others = parse_daemon_json(old).get(MIRRORS) or []
+    if mirror in (each.rstrip("/") for each in others):
+        return Change(file, Action.UNCHANGED)
+    note = {"file": str(file), "mirror": mirror, "before": old, "directories": len(missing_directories(file))}
+    record.remember(NOTE, note)
+    (create if old is None else replace)(file, _with_mirrors(old, [mirror, *others]))
+    return Change(file, Action.CREATED if old is None else Action.CHANGED, f"{MIRRORS}: {mirror}")
+
+
+def _remove(record: Record, file: Path, *, keep_key: bool) -> Change:
+    note, text = record.note(NOTE), read(file)
+    before = parse_daemon_json(note["before"])
+    listed = parse_daemon_json(text).get(MIRRORS)
+    if listed is None:
+        return Change(file, Action.UNCHANGED)
+    others = [each for each in listed if each.rstrip("/") != note["mirror"]]
+    new: str | None = _with_mirrors(text, others if others or keep_key or MIRRORS in before else None)
+    if not keep_key and _with_mirrors(text, others) == _with_mirrors(note["before"], before.get(MIRRORS) or []):
+        new = note["before"]
+    elif listed and others == listed:
+        new = text
+    if new == text:
+        return Change(file, Action.UNCHANGED)
+    if new is None:
+        remove(file, note["directories"])
+        return Change(file, Action.REMOVED)
+    replace(file, new)
+    return Change(file, Action.RESTORED)
+
+
+def _with_mirrors(text: str | None, mirrors: list[str] | None) -> str:
+    """The text with this list of mirrors; with None it has no such key."""
+    document = parse_daemon_json(text) | {MIRRORS: mirrors}
+    if mirrors is None:
+        del document[MIRRORS]
+    return json.dumps(document, indent=2) + "\n"

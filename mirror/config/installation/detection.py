@@ -1,0 +1,139 @@
+"""Which runtimes a machine has, and the settings that follow from that.
+
+`skvaller install` detects these settings at every run. It never replaces a value that the operator set: the record
+remembers what was detected, and any other value in the file is the operator's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.config.installation.settings_text import settings_in, with_settings
+from mirror.config.runtimes.docker import knows_referrers
+from mirror.config.runtimes.docker_config import DockerConfig, dockerd_arguments, read_config
+from mirror.config.runtimes.docker_engine import SOCKET, Docker
+from mirror.config.settings.installed import SETTINGS_FILE
+from mirror.config.settings.own_address import detect, is_assigned
+from mirror.config.settings.registry_ports import RegistryPort
+from mirror.config.settings.settings import AUTO, Settings, load
+from mirror.config.settings.store_choice import CONTAINERD, LAYOUT, choose_store, wants_layout
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import DOCKER_HUB
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from mirror.config.installation.record import Record
+    from mirror.config.runtimes.docker_engine import Engine
+
+NOTE: Final = "detected"
+DETECTED_BY_0_1: Final = {"store": CONTAINERD, "containerd_namespaces": ["k8s.io", "default"]}
+"""What version 0.1 wrote without a note in the record."""
+HUB_PORT: Final = 29996
+DOCKERS_OWN_CONTAINERD: Final = Path("/run/docker/containerd/containerd.sock")
+KUBELET_PODS: Final = Path("/var/lib/kubelet/pods")
+"""Every kubelet creates it, also that of K3s. `kubeadm reset` removes it, and leaves the directory above it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """`docker` is the engine, if it runs and answers. `containerd` tells whether one is installed."""
+
+    containerd: bool = False
+    kubelet: bool = False
+    nerdctl: bool = False
+    docker: Engine | None = None
+    docker_config: DockerConfig = DockerConfig()
+    docker_installed: bool = False
+    docker_runs: bool = False
+
+    @property
+    def docker_only(self) -> bool:
+        """Whether containerd is only a part of Docker here, so that its own registry settings do not matter."""
+        return self.docker is not None and not self.kubelet and not self.nerdctl
+
+    def knows_referrers(self) -> bool:
+        """Whether Docker's hosts.toml files may name that capability. containerd and nerdctl may read them too."""
+        others = [name for name, pulls in (("containerd", self.kubelet), ("nerdctl", self.nerdctl)) if pulls]
+        return self.docker is not None and knows_referrers(self.docker.version, others)
+
+
+def inspect_machine() -> Machine:
+    """Look at this machine. Raises `FileTextError` and `OSError` if Docker runs and its settings cannot be read."""
+    machine = Machine(
+        containerd=bool(shutil.which("containerd")) or Settings().containerd_socket.exists(),
+        kubelet=bool(shutil.which("kubelet")) or os.path.exists(KUBELET_PODS),  # noqa: PTH110 (never raises)
+        nerdctl=bool(shutil.which("nerdctl")),
+        docker_installed=bool(shutil.which("dockerd")),
+    )
+    if (arguments := dockerd_arguments()) is not None:
+        machine = replace(machine, docker_installed=True, docker_runs=True)
+        with suppress(UnavailableError):
+            engine, config = asyncio.run(Docker().engine()), read_config(arguments)
+            own = DOCKERS_OWN_CONTAINERD if DOCKERS_OWN_CONTAINERD.exists() else Settings().containerd_socket
+            socket = engine.containerd_socket or config.containerd_socket or own
+            return replace(machine, docker=replace(engine, containerd_socket=socket), docker_config=config)
+    return machine
+
+
+def with_detected(text: str, machine: Machine, record: Record, flags: Collection[str]) -> tuple[str, dict[str, Any]]:
+    """The text of a settings file with the detected settings, and the note for the record.
+
+    `flags` names the settings that the operator gave just now. Raises `SettingsError` and `FileTextError`.
+    """
+    before = record.note(NOTE)
+    if record.files and not before:  # an installation of version 0.1, which also wrote the address that it detected
+        before, old = DETECTED_BY_0_1, _load(text)
+        if "address" not in flags and (not is_assigned(old.address) or old.address == detect(old.seeds)):
+            text = with_settings(text, {"address": AUTO})
+    ours = {name: value for name, value in settings_in(text).items() if value == before.get(name) and name not in flags}
+    theirs = with_settings(text, dict.fromkeys(ours))
+    found = _detect(machine, _load(theirs))
+    # What cannot be detected now stays: containerd may be stopped.
+    detected = ours | {name: None if name in settings_in(theirs) else value for name, value in found.items()}
+    text = with_settings(text, {name: value for name, value in detected.items() if name not in settings_in(theirs)})
+    if machine.docker is not None and not machine.docker.reads_hosts_toml:
+        text = with_settings(text, {"registry_ports": _with_hub_port(_load(text))})
+    return text, detected
+
+
+def _load(text: str) -> Settings:
+    return load({}, {}, SETTINGS_FILE, text)
+
+
+def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
+    """The settings for a machine as TOML values; None removes a setting. `chosen` has the operator's own."""
+    found: dict[str, Any] = {"docker_socket": None}
+    namespaces, docker = ["k8s.io", "default"], machine.docker
+    if docker is not None and not machine.kubelet:
+        found |= {"docker_socket": str(SOCKET), "prefetch_namespace": None}
+        if not docker.containerd_store or wants_layout(chosen):
+            return found | {"store": LAYOUT}  # the classic store has no compressed layers that could be shared
+        found["store"] = CONTAINERD
+        is_usual = docker.containerd_socket == Settings().containerd_socket
+        found["containerd_socket"] = None if is_usual else str(docker.containerd_socket)
+    elif asyncio.run(choose_store(chosen))[0] == CONTAINERD:
+        # Not left at `auto`: containerd may be late at some start. nerdctl and ctr use the namespace `default`.
+        found |= {"store": CONTAINERD, "prefetch_namespace": None if machine.kubelet else "default"}
+    else:
+        return found
+    if docker is not None and docker.containerd_store:
+        namespaces.append(docker.namespace)
+    return found | {"containerd_namespaces": namespaces}
+
+
+def _with_hub_port(settings: Settings) -> list[str]:
+    """`registry_ports` with a port for Docker Hub, as a TOML value."""
+    ports = list(settings.registry_ports)
+    if all(each.registry != DOCKER_HUB for each in ports):
+        used = {each.port for each in ports} | {settings.client_port, settings.peer_port, settings.publish_port}
+        used |= {settings.router_port, settings.metrics_port, settings.page_port}
+        ports.append(RegistryPort(DOCKER_HUB, next(port for port in count(HUB_PORT) if port not in used)))
+    return list(map(str, ports))

@@ -1,0 +1,63 @@
+"""Settings as lines of a file: new ones, and changes that leave everything else in it as it is."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.config.runtimes.atomic_files import FileTextError
+from mirror.config.runtimes.toml_text import value_text
+from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.options import words
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+HEAD: Final = """\
+# The settings of this machine's agent; `skvaller serve --help` explains them.
+# After a change, run `systemctl restart skvaller`.
+"""
+_TABLE = re.compile(r"^[ \t]*\[", re.MULTILINE)
+
+
+def toml_value(default: object, text: str) -> object:
+    """The text of a setting, as a value of the kind that its default has."""
+    if isinstance(default, bool):
+        return text.lower() in {"true", "on", "yes"}
+    if isinstance(default, tuple):
+        return list(words(text))
+    return int(text) if isinstance(default, int) and text.isdecimal() else text
+
+
+def with_settings(text: str, changes: Mapping[str, object]) -> str:
+    """The text with these settings in it, and without those that are None.
+
+    Raises `FileTextError` when that cannot be done by changing single lines.
+    """
+    before = settings_in(text)
+    for name, value in changes.items():
+        if before.get(name) != value:
+            text = _with_line(text, name, "" if value is None else f"{name} = {value_text(value)}\n")
+    if settings_in(text) != {name: value for name, value in (before | dict(changes)).items() if value is not None}:
+        edited = [name for name, value in changes.items() if before.get(name) != value]
+        raise FileTextError(f"{', '.join(edited)} cannot be changed: write each on one line, without quoting its name")
+    return text
+
+
+def _with_line(text: str, name: str, line: str) -> str:
+    tables = _TABLE.search(text)
+    head = text[: tables.start()] if tables else text
+    rest = text[len(head) :]
+    changed, count = re.subn(rf"^[ \t]*{name}[ \t]*=.*(?:\n|\Z)", lambda _: line, head, count=1, flags=re.MULTILINE)
+    if not count:
+        lines = head.rstrip("\n")
+        changed = lines + "\n" * bool(lines) + line + head[len(lines) + 1 :]
+    return changed + rest
+
+
+def settings_in(text: str) -> dict[str, Any]:
+    """The values in a settings file, as they are written. Raises `FileTextError`."""
+    try:
+        return parse_toml(text)
+    except TOML_ERRORS as error:
+        raise FileTextError(f"it is not valid TOML: {error}") from error

@@ -1,0 +1,155 @@
+"""The systemd units of a plain machine.
+
+`SERVICE` is the agent; its settings are in a file of their own. `HOSTS` configures the runtimes to use the agent while
+it runs, and undoes that when it stops: another process on its port would be sent the credentials for private images.
+Only the registries of pushed images stay configured, so that their names never lead to the DNS or another registry.
+`PUSHED` has that configuration renewed when the agent lists another such registry (`mirror.push.registries_file`).
+`DOCKER_DROP_IN` has it renewed whenever Docker reads its own (`mirror.config.runtimes.docker` says why).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from mirror.config.installation.proxy import PROXY_FILE
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+SERVICE: Final = "skvaller.service"
+HOSTS: Final = "skvaller-hosts.service"
+PUSHED: Final = "skvaller-pushed"
+DOCKER_DROP_IN: Final = "docker.service.d/skvaller.conf"
+
+_HEAD: Final = """\
+# Made by `skvaller install`. `skvaller uninstall` removes it. For changes use `systemctl edit`.
+"""
+_SERVICE: Final = """\
+[Unit]
+Description=Skvaller, a cluster-local mirror for OCI images
+Wants=network-online.target
+After=network-online.target containerd.service
+
+[Service]
+ExecStart=@program@ serve --config @settings@
+EnvironmentFile=-@proxy@
+# Dying is safe: containerd goes to the registry. So a start that fails is tried again for ever.
+Restart=always
+RestartSec=2
+# A running transfer may take the 20 s of grace_s to end.
+TimeoutStopSec=30
+LimitNOFILE=65536
+
+# Root, since containerd's socket and content are root's, but without what else root may do. The one capability is for a
+# client_port below 1024, which no ordinary user can take while the agent is away.
+CapabilityBoundingSet=CAP_NET_BIND_SERVICE
+NoNewPrivileges=yes
+# It writes to /var/lib/skvaller and, where the settings name other directories, to these.
+StateDirectory=skvaller
+@writes@UMask=0077
+ProtectSystem=strict
+ProtectHome=yes
+InaccessiblePaths=-/etc/shadow -/etc/gshadow -/etc/ssh
+PrivateTmp=yes
+PrivateDevices=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectProc=invisible
+RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+LockPersonality=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallErrorNumber=EPERM
+
+[Install]
+WantedBy=multi-user.target
+"""
+_HOSTS: Final = """\
+[Unit]
+Description=Configure the container runtimes to use Skvaller
+BindsTo=skvaller.service
+After=skvaller.service
+@wants@
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+Environment=SKVALLER_CONFIG=@settings@
+ExecStart=@program@ configure@flags@
+ExecReload=@program@ configure@flags@
+ExecStop=@program@ @stop@
+NoNewPrivileges=yes
+ProtectHome=yes
+PrivateTmp=yes
+PrivateDevices=yes
+
+[Install]
+WantedBy=skvaller.service
+"""
+_PUSHED_PATH: Final = f"""\
+[Unit]
+Description=Watch Skvaller's list of registries with pushed images
+PartOf={HOSTS}
+Before={HOSTS}
+
+[Path]
+PathChanged=@pushed@
+"""
+_PUSHED_SERVICE: Final = f"""\
+[Unit]
+Description=Turn off the fallback for registries with pushed images
+After={HOSTS}
+StartLimitIntervalSec=0
+
+[Service]
+Type=oneshot
+ExecStart=systemctl --no-block try-reload-or-restart {HOSTS}
+"""
+_DOCKER_DROP_IN: Final = f"""\
+[Service]
+ExecStartPost=-systemctl --no-block try-reload-or-restart {HOSTS}
+ExecReload=-systemctl --no-block try-reload-or-restart {HOSTS}
+"""
+
+
+def unit_texts(
+    program: Path,
+    settings: Path,
+    writes: Sequence[Path] = (),
+    configure: Sequence[str] = (),
+    pushed: Path | None = None,
+) -> dict[str, str]:
+    """The text of each unit by its name. The agent may write to the directories `writes`, which have to be there.
+
+    `configure` has the flags of `skvaller configure`, and `pushed` is the file for its `--pushed-registries`.
+    """
+    texts = {SERVICE: _SERVICE, HOSTS: _HOSTS} | ({DOCKER_DROP_IN: _DOCKER_DROP_IN} if "docker" in configure else {})
+    flags = "".join(f" {word}" for word in configure)
+    if pushed:
+        texts |= {f"{PUSHED}.path": _PUSHED_PATH, f"{PUSHED}.service": _PUSHED_SERVICE}
+        flags += f" --pushed-registries {_word(pushed)}"
+    places = {
+        "@wants@": f"Wants={PUSHED}.path\n" if pushed else "",
+        "@pushed@": str(pushed).replace("%", "%%"),
+        "@flags@": flags,
+        "@stop@": f"configure --only-named{flags}" if "--registry" in configure else "cleanup --only-hosts",
+        "@proxy@": str(PROXY_FILE),
+        "@program@": _word(program),
+        "@settings@": _word(settings),
+        "@writes@": "".join(f"ReadWritePaths={_word(each)}\n" for each in writes),
+    }
+    return {name: _HEAD + re.sub("@[a-z]+@", lambda mark: places[mark[0]], text) for name, text in texts.items()}
+
+
+def _word(path: Path) -> str:
+    """A path as one word of a command line; the percent sign begins one of systemd's specifiers."""
+    text = str(path).replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{text}"' if " " in text else text

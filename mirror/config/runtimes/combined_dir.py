@@ -1,0 +1,95 @@
+"""The directory that containerd's transfer service takes a list of directories for, so that it finds hosts.toml files.
+
+`mirror.config.runtimes.certs_dirs` says why it looks there. Ours has a link for each registry, and one for `_default`,
+to the directory that counts for it in the list; so whoever pulls reads the same files. A hidden file marks it as ours.
+One that an operator has made is theirs, and is treated like the other directories of hosts.toml files.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from mirror.config.runtimes.atomic_files import (
+    Action,
+    Change,
+    create,
+    guarded,
+    is_rehearsed,
+    missing_directories,
+    read,
+    remove,
+)
+from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, in_force
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+MARK: Final = ".made-by-skvaller"
+DETAIL: Final = "containerd's transfer service looks there"
+_TEXT: Final = (
+    "Links for containerd's transfer service, which takes config_path for the name of one directory. They are kept by\n"
+    "`skvaller configure` and removed by `skvaller cleanup`.\nmade-directories="
+)
+
+
+def place(roots: Sequence[Path]) -> Path:
+    """Where the transfer service looks when `config_path` is this list."""
+    return Path(":".join(map(str, roots)))
+
+
+def is_theirs(roots: Sequence[Path]) -> bool:
+    """Whether an operator has made the directory."""
+    directory = place(roots)
+    return len(roots) > 1 and directory.is_dir() and not (directory / MARK).exists()
+
+
+def link(roots: Sequence[Path]) -> Change:
+    """Make the directory, or bring it up to date."""
+    return guarded(place(roots), partial(_link, roots))
+
+
+def unlink(roots: Sequence[Path]) -> Change:
+    """Remove it, and what was made for it, if it is ours."""
+    return guarded(place(roots), partial(_unlink, place(roots)))
+
+
+def _link(roots: Sequence[Path]) -> Change:
+    directory = place(roots)
+    wanted = in_force(roots)
+    mark = directory / MARK
+    if is_rehearsed():
+        links = {each.name: each.readlink() for each in directory.glob("*") if each.is_symlink()}
+        action = Action.CREATED if not mark.exists() else Action.UNCHANGED if links == wanted else Action.CHANGED
+        return Change(directory, action, DETAIL)
+    action = Action.UNCHANGED
+    if not mark.exists():
+        create(mark, f"{_TEXT}{len(missing_directories(mark))}\n")
+        action = Action.CREATED
+    for old in directory.iterdir():
+        if old.is_symlink() and old.readlink() != wanted.get(old.name):
+            old.unlink()
+            action = Action.CHANGED if action is Action.UNCHANGED else action
+    # The default comes last: until then, a registry that has no link yet is asked as if nothing were there.
+    for name in sorted(wanted, key=lambda name: (name == DEFAULT_DIRECTORY, name)):
+        new = directory / name
+        if not new.is_symlink():
+            new.symlink_to(wanted[name])
+            action = Action.CHANGED if action is Action.UNCHANGED else action
+    return Change(directory, action, DETAIL)
+
+
+def _unlink(directory: Path) -> Change:
+    mark = directory / MARK
+    text = read(mark)
+    if text is None:
+        return Change(directory, Action.UNCHANGED)
+    if is_rehearsed():
+        return Change(directory, Action.REMOVED)
+    for link in sorted(directory.iterdir(), key=lambda each: each.name != DEFAULT_DIRECTORY):
+        if link.is_symlink():
+            link.unlink()
+    made = text.rpartition("=")[2].strip()
+    remove(mark, int(made) if made.isdecimal() and len(made) < 4 else 0)
+    return Change(directory, Action.REMOVED)

@@ -1,0 +1,213 @@
+"""Makes containerd read hosts.toml files: a drop-in with `config_path`, and the import that brings it in.
+
+The drop-in lies in `conf.d` beside containerd's configuration file and is of the same `version`, since containerd 2
+reads all files as it reads the newest. containerd 1 takes a plugin's table from the last file that has it and forgets
+the others', so there the drop-in repeats the whole table; `refresh` brings it up to date.
+
+The configuration file gets one marked line that imports the drop-in, unless it imports it already. `disable` takes that
+out again, byte for byte. containerd reads all of this when it starts.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.config.runtimes.atomic_files import (
+    Action,
+    Change,
+    FileTextError,
+    create,
+    guarded,
+    is_rehearsed,
+    missing_directories,
+    read,
+    remove,
+    replace,
+)
+from mirror.config.runtimes.containerd_config import (
+    IMAGES,
+    OLDER,
+    OLDEST,
+    ConfigFileError,
+    effective,
+    is_imported,
+    load,
+)
+from mirror.config.runtimes.toml_text import key_text, value_text
+from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.plain_text import BYTE_ORDER_MARK
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mirror.config.runtimes.containerd_config import Table, Version
+
+NAME: Final = "conf.d/zz-skvaller.toml"
+"""Beside the configuration file, and behind the others there: the last file counts."""
+_MADE: Final = "# Made by `skvaller configure --enable`, made-directories="
+_BEGIN: Final = "# >>> skvaller >>> (taken out by `skvaller cleanup`)\n"
+_END: Final = "# <<< skvaller <<<\n"
+_WAS: Final = "# before: "
+_BLOCK = re.compile(re.escape(_BEGIN) + r"(?:# before: (?P<before>[^\n]*\n))?[^#]*" + re.escape(_END))
+_IMPORTS = re.compile(r"^imports[ \t]*=[ \t]*\[[^\]\n]*\][ \t]*(?:#[^\n]*)?\r?(?:\n|\Z)", re.MULTILINE)
+
+
+def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
+    """What makes this containerd read hosts.toml files, as one adds it to its configuration file."""
+    table = _table(documents, version)
+    return f'[plugins.{key_text(table)}.registry]\n  config_path = "{config_path}"\n'
+
+
+def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
+    """Write the drop-in and import it; `documents` are the file and its imports, as this containerd reads them.
+
+    The result is a failure if the drop-in has no effect. A new one is then removed again.
+    """
+    drop_in = file.parent / NAME
+    others = [(path, document) for path, document in documents if path != drop_in]
+    written = guarded(drop_in, partial(_write, drop_in, others, version, config_path))
+    if written.failed:
+        return [written]
+    imported = guarded(file, partial(_import, file, drop_in, others, version))
+    if imported.failed or is_rehearsed() or not (reason := _why_no_effect(file, version, config_path)):
+        return [written, imported]
+    if written.action is Action.CREATED:
+        disable(file)
+    return [Change(drop_in, Action.FAILED, reason)]
+
+
+def is_enabled(file: Path) -> bool:
+    """Whether there is a drop-in of ours."""
+    return (file.parent / NAME).exists()
+
+
+def disable(file: Path) -> list[Change]:
+    """Undo `enable`; a result for each file that it had changed."""
+    drop_in = file.parent / NAME
+    # The import goes first: containerd does not start when a file that is imported is not there.
+    changes = [guarded(file, partial(_end_import, file)), guarded(drop_in, partial(_remove, drop_in))]
+    return [change for change in changes if change.action is not Action.UNCHANGED]
+
+
+def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
+    """Why containerd would not use `config_path` with the files as they are now; empty if it would."""
+    try:
+        documents = load(file, version)
+    except ConfigFileError as error:
+        return str(error)
+    wanted = tuple(Path(path) for path in str(config_path).split(":") if path)
+    # The file with the last word is the last one without which the result would be different.
+    results = [effective(documents[: count + 1], version).config_path for count in range(len(documents))]
+    if results[-1] == wanted:
+        return ""
+    last = max((index for index in range(1, len(results)) if results[index] != results[index - 1]), default=0)
+    return (
+        f"{documents[last][0]} overrides it; set config_path = {value_text(str(config_path))} in "
+        f"[plugins.{key_text(_table(documents, version))}.registry] of that file and restart containerd"
+    )
+
+
+def _version_of(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
+    """The `version` of the configuration file; 0 when it has none."""
+    if not documents:
+        return 3 if version >= (2, 0) else 2
+    return int(documents[0][1].get("version") or 0)
+
+
+def _table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
+    number = _version_of(documents, version)
+    if version >= (2, 0):
+        return OLDER if number == 2 else IMAGES
+    return OLDER if number >= 2 else OLDEST
+
+
+def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
+    old = read(drop_in)
+    if old is not None and not old.startswith(_MADE):
+        raise FileTextError("the file exists and Skvaller did not write it; move it away")
+    table = _table(others, version)
+    plugin: dict[str, Any] = {"registry": {}}
+    if version < (2, 0):
+        for _, document in others:
+            plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
+    if effective(others, version).has_mirrors or any(
+        (each or {}).get("tls") for each in (plugin["registry"].get("configs") or {}).values()
+    ):
+        raise FileTextError(
+            "containerd's configuration has `mirrors` or `configs` with `tls` for registries, and does not serve pods "
+            "when config_path is set as well: move them to hosts.toml files first"
+        )
+    plugin["registry"] = plugin["registry"] | {"config_path": str(config_path)}
+    made = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
+    number = _version_of(others, version)
+    new = "".join(
+        [
+            f"{_MADE}{made}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
+            "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
+            f"version = {number}\n" * bool(number),
+            f"[plugins.{key_text(table)}]\n",
+            *(f"  {key_text(key)} = {value_text(value)}\n" for key, value in plugin.items()),
+        ]
+    )
+    if new == old:
+        return Change(drop_in, Action.UNCHANGED)
+    (create if old is None else replace)(drop_in, new)
+    return Change(drop_in, Action.CREATED if old is None else Action.CHANGED)
+
+
+def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version) -> Change:
+    text = read(file)
+    if text is None:
+        create(file, f"{_BEGIN}version = {_version_of((), version)}\nimports = [{value_text(str(drop_in))}]\n{_END}")
+        return Change(file, Action.CREATED)
+    before = _parse(text)
+    imports = [str(each) for each in before.get("imports") or ()]
+    if is_imported(drop_in, file, imports, version):
+        return Change(file, Action.UNCHANGED)
+    line = _IMPORTS.search(text)
+    if "imports" in before and (line is None or "\n" not in line[0]):
+        raise FileTextError(f"add {value_text(str(drop_in))} to its `imports`")
+    ours = f"imports = {value_text([*imports, str(drop_in)])}\n"
+    if line is None:
+        mark = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
+        new = f"{mark}{_BEGIN}{ours}{_END}{text.removeprefix(mark)}"
+    else:
+        new = text[: line.start()] + f"{_BEGIN}{_WAS}{line[0]}{ours}{_END}" + text[line.end() :]
+    if _parse(new) != {**before, "imports": [*imports, str(drop_in)]}:
+        raise FileTextError(f"add {value_text(str(drop_in))} to its `imports`")
+    replace(file, new)
+    return Change(file, Action.CHANGED)
+
+
+def _end_import(file: Path) -> Change:
+    text = read(file)
+    if text is None or _BEGIN not in text:
+        return Change(file, Action.UNCHANGED)
+    block = _BLOCK.search(text)
+    if block is None:
+        raise FileTextError("the comments that mark Skvaller's import are damaged; remove the import by hand")
+    rest = text[: block.start()] + (block["before"] or "") + text[block.end() :]
+    if not rest and "version" in block[0]:
+        remove(file, 0)
+        return Change(file, Action.REMOVED)
+    replace(file, rest)
+    return Change(file, Action.RESTORED)
+
+
+def _remove(drop_in: Path) -> Change:
+    text = read(drop_in)
+    if text is None or not text.startswith(_MADE):
+        return Change(drop_in, Action.UNCHANGED)
+    made = text.removeprefix(_MADE).partition(".")[0]
+    remove(drop_in, int(made) if made.isdecimal() and len(made) < 4 else 0)
+    return Change(drop_in, Action.REMOVED)
+
+
+def _parse(text: str) -> dict[str, Any]:
+    try:
+        return parse_toml(text)
+    except TOML_ERRORS as error:
+        raise FileTextError(f"it is not valid TOML: {error}") from None

@@ -1,0 +1,188 @@
+"""Configures Docker to use the mirror for every registry, with hosts.toml files in /etc/docker/certs.d.
+
+Docker 28 and later read these files as containerd does (`mirror.config.runtimes.containerd`). But once a registry has a
+mirror there, Docker ignores its own settings for that registry: `insecure-registries`, `registry-mirrors` and the
+certificate files. So these are *translated* into the registry's hosts.toml first. The agent reads them there too
+(`mirror.config.runtimes.existing_hosts`), also with older engines, and reaches each registry as Docker would.
+
+A network in `insecure-registries` cannot be translated. Then only the registries that are known by name use the mirror.
+That includes loopback, where a name such as `registry.localhost` leads to it.
+
+Docker 29.1 and later ask for referrers during a pull (`mirror.core.content.signature_lookups`), but only hosts that
+have that capability. Mirrors get it while all programs that may read these files know it (`knows_referrers`).
+
+Source: moby, daemon/hosts.go (`mergeLegacyConfig`).
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from mirror.config.runtimes import containerd
+from mirror.config.runtimes.atomic_files import (
+    Action,
+    Change,
+    FileTextError,
+    create,
+    guarded,
+    missing_directories,
+    read,
+    remove,
+    replace,
+)
+from mirror.config.runtimes.certs_dirs import FILE_NAME, registries_in
+from mirror.config.runtimes.hosts_toml import CAPABILITIES, Mirror, without_block
+from mirror.config.runtimes.toml_text import value_text
+from mirror.core.oci import DOCKER_HUB, InvalidReferenceError, parse_registry
+from mirror.upstream.endpoints import usual_endpoint
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from mirror.config.runtimes.docker_config import DockerConfig
+
+CERTS_DIR: Final = Path("/etc/docker/certs.d")
+REFERRERS_SINCE: Final = (29, 1)
+REFERRERS_IN_CONTAINERD_SINCE: Final = (2, 2)
+VERSION_S_MAX: Final = 10.0
+_HEAD: Final = (
+    "# Translated from Docker's settings by `skvaller configure`, made-directories={}.\n"
+    "# `skvaller cleanup` removes this file. To keep your own edits, delete these two lines.\n\n"
+)
+_MADE: Final = re.compile(r"# Translated from Docker's settings by `skvaller configure`, made-directories=(\d{1,3})\.")
+
+
+def configure(
+    config: DockerConfig,
+    mirror: str,
+    own_ports: Collection[int] = (),
+    mode: containerd.Mode = containerd.Mode.PREPEND,
+    *,
+    registries: Mapping[str, str | None] | None = None,
+    root: Path = CERTS_DIR,
+    only_named: bool = False,
+    referrers: bool = False,
+) -> list[Change]:
+    """Write the files; one result for each. `mirror` is the agent's URL, and `own_ports` are its `registry_ports`.
+
+    `registries`, `only_named` and `referrers` are as in `containerd.ConfigureOptions`.
+    """
+    hosts = (urlsplit(mirror).netloc.rpartition(":")[0], "localhost")
+    ours = {mirror.rstrip("/"), *(f"http://{host}:{port}" for host in hosts for port in own_ports)}
+    others = [Mirror(each, referrers=referrers) for each in config.mirrors if each not in ours]
+    names = sorted(filter(is_registry, {DOCKER_HUB, *config.insecure_names, *registries_in(root)}))
+    registries = registries or {}
+    wanted = [name for name in names if registries.get(name) != mirror and (name in registries or not only_named)]
+    texts = {root / name / FILE_NAME: _text(root, name, config, others) if name in wanted else "" for name in names}
+    translated = [guarded(file, partial(_translate, file, text)) for file, text in texts.items()]
+    gone = {each.path.parent.name for each in translated if each.action is Action.REMOVED} - {DOCKER_HUB}
+    named = dict.fromkeys(name for name in wanted if config.insecure_networks and name not in gone)
+    only_named = only_named or bool(config.insecure_networks)
+    options = containerd.ConfigureOptions(root, mirror, {**named, **registries}, mode, only_named, referrers=referrers)
+    changes = containerd.configure(options)
+    by_file = {change.path: change for change in changes}
+    return list((by_file | {each.path: each for each in translated if each.action is not Action.UNCHANGED}).values())
+
+
+def cleanup(root: Path = CERTS_DIR) -> list[Change]:
+    """Undo `configure`; one result for each file that was changed."""
+    made = {}
+    for file in sorted(root.glob(f"*/{FILE_NAME}")):
+        with suppress(FileTextError, OSError):  # containerd's cleanup reports it
+            if found := _MADE.match(without_block(read(file) or "")[0]):
+                made[file] = int(found[1])
+    # The file for which the root directory was created goes last, and takes the directory with it.
+    last = [file for file, directories in made.items() if directories > 1]
+    changes = [guarded(file, partial(_translate, file, "")) for file in made if file not in last]
+    changes += [change for change in containerd.cleanup(root) if change.path not in made]
+    return changes + [guarded(file, partial(_translate, file, "")) for file in last]
+
+
+def knows_referrers(docker_version: str, others: Collection[str]) -> bool:
+    """Whether Docker and the `others` (containerd, nerdctl) accept the capability `referrers`. Blocks."""
+    return _version(docker_version) >= REFERRERS_SINCE and all(
+        _version(_ask_version(program)) >= REFERRERS_IN_CONTAINERD_SINCE for program in others
+    )
+
+
+def _ask_version(program: str) -> str:
+    try:
+        return subprocess.check_output([program, "--version"], text=True, timeout=VERSION_S_MAX)  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
+        return ""
+
+
+def _version(text: str) -> tuple[int, ...]:
+    found = re.search(r"(\d+)\.(\d+)", text)
+    return (int(found[1]), int(found[2])) if found else ()
+
+
+def is_registry(name: str) -> bool:
+    """`_default` is none, and neither is containerd's `registry.example_5000_`, which Docker never read itself."""
+    try:
+        parse_registry(name)
+    except InvalidReferenceError:
+        return False
+    return True
+
+
+def _translate(file: Path, wanted: str) -> Change:
+    """Give a file the `wanted` text, or remove it if that is empty. A file of the operator's is left alone."""
+    old = read(file)
+    base, block = without_block(old or "")
+    if found := _MADE.match(base):
+        directories = int(found[1])
+    elif wanted and (old is None or (block is not None and block.file and not base)):
+        directories = block.directories if block else len(missing_directories(file))
+    else:
+        return Change(file, Action.UNCHANGED)
+    if not wanted:
+        remove(file, directories)
+        return Change(file, Action.REMOVED)
+    new = _HEAD.format(directories) + wanted
+    if new == base:
+        return Change(file, Action.UNCHANGED)
+    (create if old is None else replace)(file, new)
+    return Change(file, Action.CREATED if old is None else Action.CHANGED, "with Docker's settings for this registry")
+
+
+def _text(root: Path, name: str, config: DockerConfig, hub_mirrors: Collection[Mirror]) -> str:
+    """Docker's settings for a registry as a hosts.toml; "" if it has none."""
+    tls = _tls(root, name, config)
+    mirrors = hub_mirrors if name == DOCKER_HUB else ()
+    if not tls and not mirrors:
+        return ""
+    # With http and skip_verify, containerd tries TLS first, as Docker does for an insecure registry. For a name
+    # without a port that is port 443, then port 80. A second host would not do: a push uses only the first.
+    server = f"http://{name}" if "skip_verify" in tls else usual_endpoint(name).url
+    hosts = {
+        each.url: {"capabilities": each.capabilities} | _tls(root, urlsplit(each.url).netloc, config)
+        for each in mirrors
+    }
+    # If the registry lacks `referrers` too, Docker 29 asks the mirrors for a tag instead. The registry may be blocked.
+    limits = {} if all(each.referrers for each in mirrors) else {"capabilities": [*CAPABILITIES, "push"]}
+    if not hosts and tls.keys() & {"ca", "client"}:  # `containerd.configure` skips certificates without a host table
+        hosts[server] = tls
+    tables = [f"\n[host.{value_text(url)}]\n{_lines(table, '  ')}" for url, table in hosts.items()]
+    return _lines({"server": server} | limits | tls) + "".join(tables)
+
+
+def _tls(root: Path, name: str, config: DockerConfig) -> dict[str, Any]:
+    """How Docker connects to a host: the certificates in its directory, and whether it is insecure."""
+    files = sorted((root / name).glob("*"))
+    table = {
+        "skip_verify": name in config.insecure_names and name != DOCKER_HUB,
+        "ca": [str(file) for file in files if file.suffix == ".crt"],
+        "client": [[str(file), str(file.with_suffix(".key"))] for file in files if file.suffix == ".cert"],
+    }
+    return {key: value for key, value in table.items() if value}
+
+
+def _lines(table: Mapping[str, Any], indent: str = "") -> str:
+    return "".join(f"{indent}{key} = {value_text(value)}\n" for key, value in table.items())

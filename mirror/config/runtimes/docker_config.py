@@ -1,0 +1,136 @@
+"""How the Docker daemon of this machine is configured: daemon.json, and the flags of the dockerd that runs.
+
+Docker's socket is not used here, because systemd would start a stopped Docker for the first connection.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_network
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.config.runtimes.atomic_files import FileTextError, read
+from mirror.core.plain_text import BYTE_ORDER_MARK
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+DAEMON_JSON: Final = Path("/etc/docker/daemon.json")
+PID_FILE: Final = Path("/run/docker.pid")
+MIRRORS: Final = "registry-mirrors"
+INSECURE: Final = "insecure-registries"
+PROXIES: Final = ("http-proxy", "https-proxy", "no-proxy")
+ETC_HOSTS: Final = Path("/etc/hosts")
+LOOPBACK: Final = "127.0.0.0/8"
+
+
+@dataclass(frozen=True, slots=True)
+class DockerConfig:
+    """`file` is the daemon.json in use. `mirrors` are Docker Hub's, without a slash at the end.
+
+    `mirror_flag`: dockerd has `--registry-mirror`, so it would refuse to start with that setting in its file too.
+    `loopback_names` are the names below `localhost` in /etc/hosts. `proxies` has those of `PROXIES` that are set.
+    """
+
+    file: Path = DAEMON_JSON
+    mirrors: tuple[str, ...] = ()
+    insecure: tuple[str, ...] = ()
+    mirror_flag: bool = False
+    containerd_socket: Path | None = None
+    loopback_names: tuple[str, ...] = ()
+    proxies: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
+
+    @property
+    def insecure_names(self) -> list[str]:
+        """The insecure registries that are given by name. Docker ignores a scheme there."""
+        return [each.rpartition("://")[2] for each in self.insecure if "/" not in each.rpartition("://")[2]]
+
+    @property
+    def insecure_networks(self) -> list[str]:
+        """Those that are given as networks.
+
+        Docker adds loopback by itself once it has any insecure registry or mirror. That matters only for a name of
+        loopback that is not listed: containerd knows `localhost` and the addresses.
+        """
+        networks = []
+        for each in self.insecure:
+            with suppress(ValueError):
+                if "/" in each:
+                    networks.append(str(ip_network(each, strict=False)))
+        unlisted = {*self.loopback_names} - {each.partition(":")[0] for each in self.insecure_names}
+        return networks or ([LOOPBACK] if unlisted and (self.insecure or self.mirrors) else [])
+
+
+def dockerd_arguments() -> list[str] | None:
+    """The command line of this machine's dockerd; None if none runs."""
+    found = find_dockerd()
+    return None if found is None else found[1]
+
+
+def find_dockerd() -> tuple[Path, list[str]] | None:
+    """The directory in /proc and the command line of this machine's dockerd; None if none runs."""
+    pid_file = PID_FILE
+    with suppress(FileTextError, OSError):
+        pid_file = Path(str(parse_daemon_json(read(DAEMON_JSON)).get("pidfile") or PID_FILE))
+    try:
+        process = Path(f"/proc/{int(pid_file.read_bytes())}")
+        words = (process / "cmdline").read_text(errors="replace").split("\0")
+    except (OSError, ValueError):
+        return None
+    with suppress(OSError):  # it takes more privileges than the agent has
+        if not (process / "ns/net").samefile("/proc/self/ns/net"):
+            return None  # that Docker has another loopback interface, and cannot reach this agent
+    return (process, words[1:]) if "dockerd" in words[0] else None
+
+
+def read_config(arguments: list[str] | None) -> DockerConfig:
+    """What a dockerd with these `arguments` is configured with. Raises `FileTextError` and `OSError`."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--config-file", type=Path, default=DAEMON_JSON)
+    for name in ("containerd", *PROXIES):
+        parser.add_argument(f"--{name}", dest=name)
+    for flag in ("--registry-mirror", "--insecure-registry"):
+        parser.add_argument(flag, action="append", default=[])
+    flags, _ = parser.parse_known_args(arguments or [])
+    try:
+        document = parse_daemon_json(read(flags.config_file))
+    except FileTextError as error:
+        raise FileTextError(f"{flags.config_file}: {error}") from error
+    socket = flags.containerd or document.get("containerd")
+    in_file = document["proxies"] if isinstance(document.get("proxies"), dict) else {}
+    return DockerConfig(
+        file=flags.config_file,
+        mirrors=tuple(each.rstrip("/") for each in (*flags.registry_mirror, *(document.get(MIRRORS) or ()))),
+        insecure=(*flags.insecure_registry, *(document.get(INSECURE) or ())),
+        mirror_flag=bool(flags.registry_mirror),
+        containerd_socket=Path(str(socket)) if socket else None,
+        loopback_names=_loopback_names(),
+        proxies={name: str(value) for name in PROXIES if (value := getattr(flags, name) or in_file.get(name))},
+    )
+
+
+def _loopback_names() -> tuple[str, ...]:
+    try:
+        lines = ETC_HOSTS.read_text(errors="replace").splitlines()
+    except OSError:
+        return ()
+    return tuple(name for line in lines for name in line.partition("#")[0].split() if name.endswith(".localhost"))
+
+
+def parse_daemon_json(text: str | None) -> dict[str, Any]:
+    """The settings in the text of a daemon.json, which may be empty or missing. Raises `FileTextError`."""
+    try:
+        document = json.loads((text or "").removeprefix(BYTE_ORDER_MARK).strip() or "{}")
+    except (ValueError, RecursionError) as error:
+        raise FileTextError(f"it is not valid JSON: {error}") from error
+    if not isinstance(document, dict):
+        raise FileTextError("it is not a JSON object")
+    for key in (MIRRORS, INSECURE):
+        values = document.get(key)
+        if values is not None and not (isinstance(values, list) and all(isinstance(each, str) for each in values)):
+            raise FileTextError(f'"{key}" must be a list of strings')
+    return document

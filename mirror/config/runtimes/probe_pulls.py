@@ -1,0 +1,67 @@
+"""The runtimes that `mirror.pull.outages.probes` can tell to pull an image: containerd through its CRI plugin, and
+Docker.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from mirror.config.runtimes.docker_config import dockerd_arguments
+from mirror.config.runtimes.docker_engine import SOCKET, Docker, DockerError
+from mirror.core.errors import UnavailableError
+from mirror.core.threads import in_thread_or_here
+from mirror.pull.outages.probes import PullFailure
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+REDIRECT_SINCE: Final = (1, 7)
+"""containerd 2.1 needs the redirect and 1.6 does not. It works with the versions in between either way."""
+
+
+class ContainerdPulls:
+    """The containerd that listens at `socket`."""
+
+    def __init__(self, socket: Path) -> None:
+        self._socket = socket
+
+    async def needs_redirect(self) -> bool:
+        """Whether a mirror's 404 hides the registry's error."""
+        await in_thread_or_here(import_module, "mirror.stores.containerd.cri")  # gRPC is slow to load
+        from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415
+
+        version = await ask_version(self._socket)
+        return not version or version >= REDIRECT_SINCE
+
+    async def pull_error(self, image: str) -> PullFailure | None:
+        """The error of a pull, if any. Raises `UnavailableError` if containerd is down or has no CRI plugin."""
+        from mirror.stores.containerd.cri import PullError, connect  # noqa: PLC0415
+
+        try:
+            async with connect(self._socket) as cri:
+                await cri.pull(image, None, "", None)
+        except PullError as error:
+            return PullFailure(str(error), 404 if error.is_missing else 0)
+        return None
+
+
+class DockerPulls:
+    """The Docker Engine that listens at `socket`."""
+
+    def __init__(self, socket: Path) -> None:
+        self._socket = socket
+
+    async def needs_redirect(self) -> bool:
+        """The containerd store does. The classic store is recognized by its request, and gets none."""
+        return True
+
+    async def pull_error(self, image: str) -> PullFailure | None:
+        """The error of a pull, if any. Raises `UnavailableError` if Docker is down."""
+        if self._socket == SOCKET and await in_thread_or_here(dockerd_arguments) is None:
+            raise UnavailableError("Docker is not running")  # systemd would start it for a connection
+        try:
+            await Docker(self._socket).pull(image)
+        except DockerError as error:
+            return PullFailure(str(error), error.status)
+        return None

@@ -1,0 +1,28 @@
+"""Keys and values as TOML, for files that repeat what others say."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from mirror.config.runtimes.atomic_files import FileTextError
+
+_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
+
+
+def key_text(key: str) -> str:
+    """A key, in quotes where it needs them."""
+    return key if _BARE_KEY.fullmatch(key) else value_text(key)
+
+
+def value_text(value: Any) -> str:
+    """A value on one line; tables become inline tables. Raises `FileTextError` for dates, which nobody needs here."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key_text(key)} = {value_text(each)}" for key, each in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(value_text, value)) + "]"
+    if not isinstance(value, str | bool | int | float):
+        raise FileTextError(f"{value!r} cannot be repeated")
+    # JSON's strings (but for DEL), numbers and booleans are TOML's too.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,0 +1,32 @@
+"""The settings by topic, in the order of `skvaller serve --help` and of the manual."""
+
+from __future__ import annotations
+
+from dataclasses import Field, fields
+from fnmatch import filter as matching
+from typing import Any, Final
+
+from mirror.config.settings.settings import Settings
+
+_GROUPS: Final = {
+    "Common settings": "seeds secret_file address zone registries prefetch_rollouts push disk_free_min",
+    "Cluster and ports": "name cluster *_address client_port peer_port publish_port router_port metrics_port epoch_*",
+    "Runtime and registries": "mirroring store containerd_* docker_* registr* upstream_*",
+    "Disk space": "layout_* spool_*",
+    "Prefetching": "prefetch_*",
+    "Pushed images": "push_*",
+    "CI jobs": "job_*",
+    "Security": "commands_need_secret peer_* page_* verify",
+    "Logging": "log_*",
+    "Tuning": "*",
+}
+"""A setting belongs to the first group that has a pattern for its name."""
+
+
+def grouped_settings() -> dict[str, list[Field[Any]]]:
+    """Every setting once, under the title of its group."""
+    left = {setting.name: setting for setting in fields(Settings)}
+    return {
+        title: [left.pop(name) for pattern in patterns.split() for name in matching(left, pattern)]
+        for title, patterns in _GROUPS.items()
+    }

@@ -1,0 +1,41 @@
+"""Where the agent of a plain machine has its files, and where it listens for those who ask it something."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, read_variable
+from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+
+SETTINGS_FILE: Final = Path("/etc/skvaller/skvaller.toml")
+SECRET_FILE: Final = Path("/etc/skvaller/secret")
+STATE_DIRECTORY: Final = Path("/var/lib/skvaller")
+
+
+def client_url() -> str:
+    """The client port of this machine's agent."""
+    return url_of(configured("client_address") or "127.0.0.1", configured("client_port") or 29990)
+
+
+def secret_file() -> Path | None:
+    """The cluster secret of this machine's agent, if one is configured."""
+    named = configured("secret_file")
+    return Path(named) if named else None
+
+
+def configured(name: str) -> str:
+    """The text of a setting of this machine's agent, from the environment or the settings file; empty if unset."""
+    if text := read_variable(os.environ, ENVIRONMENT_PREFIX + name.upper()):
+        return text
+    try:
+        file = Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
+        return str(parse_toml(file.read_text(encoding="utf-8")).get(name, ""))
+    except (OSError, *TOML_ERRORS):
+        return ""  # `serve` and `doctor` report what is wrong with the file
+
+
+def url_of(address: str, port: object) -> str:
+    """The URL of an agent that listens for clients there."""
+    return f"http://{f'[{address}]' if ':' in address else address}:{port}"

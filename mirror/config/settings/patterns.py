@@ -1,0 +1,64 @@
+"""Finds the patterns in registry rules that can never match, so that they are refused instead of ignored.
+
+A pattern can match if filling in its wildcards gives a valid name, and no earlier pattern matches all that it does.
+"""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.oci import InvalidReferenceError, Tag, parse_name, parse_registry
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+_WILDCARD: Final = re.compile(r"[*?]|\[!?\]?[^\]]*\]")
+"""In a pattern of images. In a pattern of registries, brackets enclose an IPv6 address."""
+_STAR_FILLERS: Final = ("1", "", "[1", "1]")
+
+
+def matches_some_registry(pattern: str) -> bool:
+    """Whether any registry's name matches the pattern."""
+    return any(_parses(parse_registry, pattern.replace("?", "1").replace("*", filler)) for filler in _STAR_FILLERS)
+
+
+def matches_some_image(pattern: str) -> bool:
+    """Whether any `repository` or `repository:tag` matches the pattern."""
+    name, colon, tag = _WILDCARD.sub("a", pattern).partition(":")
+    return _parses(parse_name, name) and (not colon or _parses(Tag.parse, tag))
+
+
+def hiding_registry_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
+    """An earlier pattern that takes precedence for every registry that this one matches.
+
+    Patterns with a port precede those without, and `*` comes last, wherever they stand in the file.
+    """
+    rivals = (each for each in earlier if "*" not in {each, pattern} and (":" in each) == (":" in pattern))
+    return next((each for each in rivals if _includes(each, pattern)), None)
+
+
+def hiding_image_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
+    """An earlier pattern that matches every tag that this one matches."""
+    name, _, tag = pattern.partition(":")
+    for each in earlier:
+        other_name, _, other_tag = each.partition(":")
+        if _includes(other_name, name) and _includes(other_tag or "*", tag or "*"):
+            return each
+    return None
+
+
+def _includes(wide: str, narrow: str) -> bool:
+    """Whether `wide` certainly matches all that `narrow` does."""
+    if "[" in wide + narrow or ("?" in wide and "*" in narrow):
+        return wide in {narrow, "*"}
+    return fnmatchcase(narrow, wide)
+
+
+def _parses(parse: Callable[[str], object], text: str) -> bool:
+    try:
+        parse(text)
+    except InvalidReferenceError:
+        return False
+    return True

@@ -1,0 +1,423 @@
+"""What can be set for one registry: a table `[registries."docker.io"]` of the configuration file, key by key.
+
+`POLICY_KEYS` and `PLACE_KEYS` say what each key means and takes; tables are read with them, and their JSON schema is
+made of them. The name of a table is a registry's or a pattern (`*.corp.example`, `*`); where a registry is can be set
+under a name alone.
+
+Patterns are for the names of repositories. Those that begin with a registry's name, as images are written, count for
+that registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final
+
+from mirror.config.settings.patterns import (
+    hiding_image_pattern,
+    hiding_registry_pattern,
+    matches_some_image,
+    matches_some_registry,
+)
+from mirror.config.settings.spelling import question
+from mirror.core.error_text import in_words
+from mirror.core.oci import DOCKER_HUB, InvalidReferenceError, is_registry, parse_registry
+from mirror.core.options import DURATION, read_duration, read_flag
+from mirror.core.tls import tls_context
+from mirror.p2p.cluster.protection import find_rule, is_pattern
+from mirror.pull.policy import Authorize, Deleted, Refused, RegistryPolicy, Tags, Unreachable
+from mirror.upstream.endpoints import Endpoint, usual_endpoint
+
+TAG_TTL_S_MIN: Final = 10
+TAG_TTL_S_MAX: Final = 24 * 3600
+_OPENS_FILES: Final = ContextVar("opens_files", default=True)
+
+
+class TableError(ValueError):
+    """A table that cannot be used; `keys` lead to what is wrong in it, and the message says what is allowed."""
+
+    def __init__(self, keys: tuple[str, ...], message: str) -> None:
+        super().__init__(message)
+        self.keys = keys
+
+
+@dataclass(frozen=True, slots=True)
+class RegistrySettings:
+    """What is set for a registry. Without `endpoints` it is where its hosts.toml, or else its name, says."""
+
+    policy: RegistryPolicy = RegistryPolicy()
+    endpoints: tuple[Endpoint, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """One key: how it is read (ValueError says what is allowed), its JSON schema, and what it means."""
+
+    read: Callable[[Any], Any]
+    schema: Mapping[str, Any]
+    help: str
+
+
+@contextmanager
+def without_files() -> Iterator[None]:
+    """Within this block, tables may name certificates and keys that exist only on the nodes."""
+    token = _OPENS_FILES.set(False)
+    try:
+        yield
+    finally:
+        _OPENS_FILES.reset(token)
+
+
+def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
+    """Read all tables, by name. Raises `TableError`."""
+    if not isinstance(tables, Mapping):
+        raise TableError((), 'tables, such as [registries."docker.io"]')
+    values = {name: _read_table((name,), table, {**POLICY_KEYS, **PLACE_KEYS}) for name, table in tables.items()}
+    _check_patterns(values)
+    values = _by_name(values)
+    for name in _named_in_patterns(values):
+        values.setdefault(name, values[find_rule(name, values)])
+    shared = values.get("*", {})
+    return {name: _settings(name, {**shared, **_protection(name, values), **own}) for name, own in values.items()}
+
+
+def read_words(text: str) -> Mapping[str, RegistrySettings]:
+    """Read the form that fits on a line: `NAME=URL` or `NAME=URL,KEY=VALUE`, several with spaces."""
+    return read_tables(split_words(text))
+
+
+def combine(
+    tables: Mapping[str, Mapping[str, Any]], words: Mapping[str, Mapping[str, Any]]
+) -> Mapping[str, Mapping[str, Any]]:
+    """Tables with what was given on a line: that says where its registries are, and the rules of the tables stay."""
+    tables = _by_name(tables)
+    places = {}
+    for name, place in _by_name(words).items():
+        rules = tables.get(find_rule(name, tables), {})
+        places[name] = {**{key: value for key, value in rules.items() if key in POLICY_KEYS}, **place}
+    return {**tables, **places}
+
+
+def split_words(text: str) -> Mapping[str, Mapping[str, Any]]:
+    """The same as tables that are yet to be read."""
+    tables: dict[str, Mapping[str, Any]] = {}
+    for word in text.split():
+        name, equals, rest = word.partition("=")
+        url, *pairs = rest.split(",")
+        if not equals or not all("=" in pair for pair in pairs):
+            raise ValueError("NAME=URL or NAME=URL,KEY=VALUE, such as docker.io=https://cache.example.com")
+        tables[name] = {"url": url, **dict(pair.split("=", 1) for pair in pairs)}
+    return tables
+
+
+def _check_patterns(tables: Mapping[str, Mapping[str, Any]]) -> None:
+    """Raise `TableError` for a rule that can never match: it would look like protection, and do nothing."""
+    earlier: list[str] = []
+    for name, table in tables.items():
+        registry = _read_name(name)
+        if is_pattern(registry) and registry not in earlier:
+            if hiding := hiding_registry_pattern(registry, earlier):
+                raise TableError((name,), f'effect only above [registries."{hiding}"]: the first match applies')
+            earlier.append(registry)
+        for key in ("include", "exclude", "tag_rules"):
+            patterns = list(dict(table[key]) if key == "tag_rules" else table[key]) if key in table else []
+            for position, pattern in enumerate(patterns):
+                _check_image_pattern((name, key), registry, pattern)
+                if key == "tag_rules" and (hiding := hiding_image_pattern(pattern, patterns[:position])):
+                    raise TableError((name, key), f'"{pattern}" before "{hiding}": the first match applies')
+
+
+def _check_image_pattern(keys: tuple[str, ...], table: str, pattern: str) -> None:
+    registry = _registry_in(pattern) if is_pattern(table) else table
+    if not matches_some_image(_of_registry(registry, pattern) if registry else pattern):
+        allowed = "patterns of the form repository or repository:tag, with the repository in lower case"
+        raise TableError(keys, f'{allowed} ("{pattern}" matches no image)')
+
+
+def _protection(name: str, tables: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Who is let in, for a table that does not say: what would count without the table. Silence opens nothing."""
+    if "authorize" in tables[name]:
+        return {}
+    saying = {other: table for other, table in tables.items() if other != name and "authorize" in table}
+    found = saying.get(find_rule(name, saying), {})
+    return {key: found[key] for key in ("authorize", "unreachable") if key in found}
+
+
+def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """The tables under the names that runtimes use. Of two for one registry, the one that is called so counts more."""
+    found: dict[str, dict[str, Any]] = {}
+    for name, table in tables.items():
+        registry = _read_name(name)
+        before = found.get(registry, {})
+        found[registry] = {**table, **before} if name != registry else {**before, **table}
+    return found
+
+
+def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
+    """The registries with whose names patterns of images begin, in tables that stand for many registries."""
+    patterns = [
+        pattern
+        for name, table in tables.items()
+        if is_pattern(name)
+        for pattern in (*table.get("include", ()), *table.get("exclude", ()), *dict(table.get("tag_rules", ())))
+    ]
+    return {name for name in map(_registry_in, patterns) if name and find_rule(name, tables)}
+
+
+def _of_registry(name: str, pattern: str) -> str:
+    """A pattern of images as one of this registry's repositories: Docker Hub's `nginx` is `library/nginx`."""
+    if _registry_in(pattern) == name:
+        pattern = pattern.partition("/")[2]
+    repository = pattern.partition(":")[0]
+    is_short = name == DOCKER_HUB and "/" not in repository and not is_pattern(repository)
+    return f"library/{pattern}" if is_short else pattern
+
+
+def _registry_in(pattern: str) -> str:
+    """The registry with whose name a pattern begins; "" when it is one of repositories alone."""
+    registry, slash, _ = pattern.partition("/")
+    if slash and is_registry(registry) and not is_pattern(registry):
+        with suppress(InvalidReferenceError):
+            return parse_registry(registry)
+    return ""
+
+
+def _read_name(name: str) -> str:
+    if is_pattern(name) and matches_some_registry(name):
+        return name.lower()
+    try:
+        return parse_registry(name)
+    except InvalidReferenceError as error:
+        reason = str(error)
+        if "/" in name:
+            host = (name.partition("://")[2] or name).partition("/")[0]
+            reason = f'a rule applies to a whole registry, without a scheme or path: write [registries."{host}"]'
+        raise TableError((name,), f"the name of a registry, such as docker.io, or a pattern ({reason})") from error
+
+
+def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) -> dict[str, Any]:
+    if not isinstance(table, Mapping):
+        raise TableError(place, f"a table with some of {', '.join(keys)}")
+    values = {}
+    for name, value in table.items():
+        if isinstance(value, Mapping) and _is_part_of_name(place, name, keys):
+            parts = (*place, name, *_tables_in(value, keys))
+            raise TableError(parts, f'quotation marks: [registries."{".".join(parts)}"]')
+        if name not in keys:
+            raise TableError((*place, name), f"no such key{question(name, keys)}: there are {', '.join(keys)}")
+        try:
+            values[name] = keys[name].read(value)
+        except ValueError as error:
+            raise TableError((*place, name), str(error)) from error
+    return values
+
+
+def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key]) -> bool:
+    """Whether the name of a table in the table at `place` is the next part of a registry's, without quotation marks."""
+    if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
+        return False
+    return keys[name].schema.get("type") != "object" if name in keys else not question(name, keys)
+
+
+def _tables_in(table: Mapping[str, Any], keys: Mapping[str, Key]) -> list[str]:
+    """The rest of a name with dots, which TOML took for tables in tables."""
+    parts: list[str] = []
+    while (
+        len(table) == 1 and not table.keys() & keys.keys() and isinstance(inner := next(iter(table.values())), Mapping)
+    ):
+        parts += table
+        table = inner
+    return parts
+
+
+def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
+    rules = {key: value for key, value in values.items() if key in POLICY_KEYS}
+    for key in rules.keys() & {"include", "exclude"}:
+        rules[key] = tuple(_of_registry(name, pattern) for pattern in rules[key])
+    if "tag_rules" in rules:
+        rules["tag_rules"] = tuple((_of_registry(name, pattern), rule) for pattern, rule in rules["tag_rules"])
+    policy = replace(RegistryPolicy(), **rules)
+    place = {key: value for key, value in values.items() if key in PLACE_KEYS}
+    if not place:
+        return RegistrySettings(policy)
+    if is_pattern(name):
+        raise TableError((name, next(iter(place))), "the name of one registry: a pattern cannot have an endpoint")
+    mirrors = place.pop("mirrors", ())
+    try:
+        itself = _endpoint({"url": usual_endpoint(name).url, **place})
+    except TableError as error:
+        raise TableError((name, *error.keys), str(error)) from error
+    return RegistrySettings(policy, (*mirrors, itself))
+
+
+def _endpoint(values: Mapping[str, Any]) -> Endpoint:
+    """Raises `TableError` for keys that do not fit each other."""
+    certificate, key = values.get("client_certificate_file"), values.get("client_key_file")
+    if key and not certificate:
+        raise TableError(("client_key_file",), "effect only together with client_certificate_file")
+    if certificate and _OPENS_FILES.get():
+        try:
+            tls_context(certificate=(certificate, key))
+        except OSError as error:
+            allowed = f"a certificate and its key in PEM, without a password ({in_words(error)})"
+            raise TableError(("client_certificate_file",), allowed) from error
+    return Endpoint(
+        values["url"],
+        ca_files=(values["ca_file"],) if "ca_file" in values else (),
+        client_certificates=((certificate, key),) if certificate else (),
+        override_path=values.get("override_path", False),
+    )
+
+
+def _read_mirrors(value: object) -> tuple[Endpoint, ...]:
+    if not isinstance(value, list):
+        raise ValueError("a list of tables, each with a url")
+    tables = [_read_table((), table, ENDPOINT_KEYS) for table in value]
+    if not all("url" in table for table in tables):
+        raise ValueError("tables that have a url each")
+    return tuple(map(_endpoint, tables))
+
+
+def _read_file(value: object) -> Path:
+    path = Path(str(value))
+    if _OPENS_FILES.get() and not path.is_file():
+        raise ValueError(f"a file in PEM ({path} is not a file)")
+    return path
+
+
+def _read_certificates(value: object) -> Path:
+    path = _read_file(value)
+    if not _OPENS_FILES.get():
+        return path
+    try:
+        tls_context(ca_files=[path])
+    except OSError as error:
+        raise ValueError(f"certificates in PEM ({path}: {in_words(error, with_file=False)})") from error
+    return path
+
+
+def _read_flag(value: object) -> bool:
+    return read_flag(str(value))
+
+
+def _read_patterns(value: object) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(each, str) and each for each in value):
+        raise ValueError('a list of patterns, such as ["library/*", "*:latest"]')
+    return tuple(value)
+
+
+def _read_ttl(value: object) -> float:
+    with suppress(ValueError):
+        if TAG_TTL_S_MIN <= (ttl_s := read_duration(str(value))) <= TAG_TTL_S_MAX:
+            return ttl_s
+    raise ValueError(f"seconds, {TAG_TTL_S_MIN} to {TAG_TTL_S_MAX}, or a duration such as 5m")
+
+
+def _read_rules(value: object) -> tuple[tuple[str, Tags], ...]:
+    if not isinstance(value, Mapping):
+        raise ValueError('a table of patterns, such as {"*:latest" = "upstream", "*" = "cluster"}')
+    return tuple((pattern, _member_of(Tags)(rule)) for pattern, rule in value.items())
+
+
+def _member_of(choices: type[Enum]) -> Callable[[object], Any]:
+    def read(value: object) -> Enum:
+        for choice in choices:
+            if choice.value == str(value).lower():
+                return choice
+        raise ValueError(f"one of {', '.join(_values(choices))}")
+
+    return read
+
+
+def _values(choices: type[Enum]) -> list[str]:
+    return [choice.value for choice in choices]
+
+
+_FLAG: Final = {"type": "boolean"}
+_FILE: Final = {"type": "string", "minLength": 1}
+_PATTERNS: Final = {"type": "array", "items": {"type": "string", "minLength": 1}}
+
+ENDPOINT_KEYS: Final[Mapping[str, Key]] = {
+    "url": Key(Endpoint.read_url, {"type": "string", "pattern": "^https?://"}, "The registry's http or https URL."),
+    "override_path": Key(_read_flag, _FLAG, "Whether `url` already has the API path, so that /v2 is not appended."),
+    "ca_file": Key(_read_certificates, _FILE, "A custom CA (PEM), trusted in addition to the system's."),
+    "client_certificate_file": Key(_read_file, _FILE, "The client certificate (PEM) that this node presents."),
+    "client_key_file": Key(_read_file, _FILE, "The certificate's key (PEM), if it is not in the same file."),
+}
+
+PLACE_KEYS: Final[Mapping[str, Key]] = {
+    **ENDPOINT_KEYS,
+    "mirrors": Key(
+        _read_mirrors,
+        {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "properties": {name: {**key.schema, "description": key.help} for name, key in ENDPOINT_KEYS.items()},
+                "required": ["url"],
+                "additionalProperties": False,
+            },
+        },
+        "Other mirrors to try before `url`, in order: tables with `url` and the keys above. They get no credentials. "
+        "If one refuses a request or lacks the object, the next one is tried.",
+    ),
+}
+
+POLICY_KEYS: Final[Mapping[str, Key]] = {
+    "mirror": Key(_read_flag, _FLAG, "Whether this registry is mirrored. Default: true."),
+    "include": Key(
+        _read_patterns, _PATTERNS, 'Patterns of `repository` or `repository:tag` to mirror. Default: ["*"].'
+    ),
+    "exclude": Key(_read_patterns, _PATTERNS, "Patterns not to mirror, even if they are included. Default: none."),
+    "tags": Key(
+        _member_of(Tags),
+        {"enum": _values(Tags)},
+        "How tags are resolved. upstream: by the registry, on every pull; nodes that ask at the same time share its "
+        "answer. cluster: from an answer that any node got less than tag_ttl_s ago, otherwise by the registry. Both "
+        "use the last known digest during an outage. never: tags are not mirrored. Default: upstream.",
+    ),
+    "tag_rules": Key(
+        _read_rules,
+        {"type": "object", "additionalProperties": {"enum": _values(Tags)}},
+        "Overrides `tags` for patterns of `repository:tag`. The first match applies.",
+    ),
+    "tag_ttl_s": Key(
+        _read_ttl,
+        {
+            "anyOf": [
+                {"type": "number", "minimum": TAG_TTL_S_MIN, "maximum": TAG_TTL_S_MAX},
+                {"type": "string", "pattern": DURATION},
+            ]
+        },
+        "With `cluster`, how many seconds a resolved tag is cached. All nodes see a new push after that. Default: 300.",
+    ),
+    "deleted": Key(
+        _member_of(Deleted),
+        {"enum": _values(Deleted)},
+        "What happens when the registry answers 404 for a tag whose image nodes still hold. fail: the pull fails. "
+        "keep: the agent serves the last known image, unless the registry is protected. Default: fail.",
+    ),
+    "refused": Key(
+        _member_of(Refused),
+        {"enum": _values(Refused)},
+        "What happens when the registry answers 401 or 403 for a tag whose image nodes hold. fail: the pull fails. "
+        "keep: the agent serves the last known image, unless the registry is protected. Default: fail.",
+    ),
+    "authorize": Key(
+        _member_of(Authorize),
+        {"enum": _values(Authorize)},
+        "open: every runtime can pull by digest what any node holds. upstream: only clients that the registry "
+        "authorizes can. Default: open.",
+    ),
+    "unreachable": Key(
+        _member_of(Unreachable),
+        {"enum": _values(Unreachable)},
+        "With authorize = upstream, which clients are served during a registry outage. closed: those authorized in "
+        "the last five minutes. open: all. Default: closed.",
+    ),
+}

@@ -1,0 +1,39 @@
+"""A setting that is switched on for all repositories, or for those in a list of patterns."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from mirror.core.oci import InvalidReferenceError, is_registry, parse_image_name
+from mirror.core.options import IMAGES_MAX, read_flag, words
+
+ALL: Final = "*"
+_ALLOWED: Final = "true, false, or repositories without a tag, such as nginx, quay.io/team/app or quay.io/team/*"
+
+
+def read_repositories(text: str) -> tuple[str, ...]:
+    """Patterns for the full names of repositories, in which `*` matches any text. Raises ValueError."""
+    with suppress(ValueError):
+        return (ALL,) if read_flag(text.strip()) else ()
+    patterns = tuple(dict.fromkeys(map(_in_full, words(text))))
+    if len(patterns) > IMAGES_MAX:
+        raise ValueError(f"at most {IMAGES_MAX} repositories")
+    return patterns
+
+
+def _in_full(pattern: str) -> str:
+    if "@" in pattern or ":" in pattern.rpartition("/")[2]:
+        raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})")
+    if "/" not in pattern and is_registry(pattern):
+        pattern += "/*"
+    example = pattern.replace("*", "0")
+    try:
+        full = str(parse_image_name(example)[0])
+    except InvalidReferenceError:
+        raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})") from None
+    if "*" not in pattern:
+        return full
+    if pattern.startswith("*") or is_registry(pattern.partition("/")[0]):
+        return pattern.lower()
+    return full.removesuffix(example) + pattern

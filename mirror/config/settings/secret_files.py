@@ -1,0 +1,37 @@
+"""Files that only the agent's user should read: who reads the cluster secret is a member, and gets private images."""
+
+from __future__ import annotations
+
+import stat
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from mirror.config.settings.settings import Settings
+
+
+def exposed_files(settings: Settings) -> list[Path]:
+    """The files with secrets that every user of this machine can read or change. Blocks."""
+    return [file for file in dict.fromkeys(_secret_files(settings)) if _is_exposed(file)]
+
+
+def _secret_files(settings: Settings) -> Iterator[Path]:
+    logins = settings.prefetch_auth_file, settings.job_auth_file
+    for file in (settings.secret_file, settings.page_token_file, settings.peer_key, *logins):
+        if file is not None:
+            yield file
+    for registry in settings.registries.values():
+        for endpoint in registry.endpoints:
+            yield from (key or certificate for certificate, key in endpoint.client_certificates)
+
+
+def _is_exposed(file: Path) -> bool:
+    """Whether others may use the file, and all directories above it let them through."""
+    try:
+        real = file.resolve(strict=True)
+        others = real.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH)
+        return bool(others) and all(directory.stat().st_mode & stat.S_IXOTH for directory in real.parents)
+    except OSError:
+        return False  # whoever reads it says so

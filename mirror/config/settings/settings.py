@@ -1,0 +1,577 @@
+"""What an operator can set: each setting once, with its meaning, its default and what it allows.
+
+A value comes from, in this order: a flag (`--peer-port 29991`), the environment (`SKVALLER_PEER_PORT=29991`), the
+file named by `--config` (TOML, `peer_port = 29991`), the default. A wrong one is refused with its name, the value and
+what is allowed; nothing starts with half its settings.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from dataclasses import Field, dataclass, fields
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.config.settings.registry_ports import RegistryPort, read_registry_ports
+from mirror.config.settings.registry_table import (
+    RegistrySettings,
+    TableError,
+    combine,
+    read_tables,
+    read_words,
+    split_words,
+)
+from mirror.config.settings.repository_patterns import read_repositories
+from mirror.config.settings.spelling import question, unread_variables
+from mirror.config.settings.toml_lines import TOML_ERRORS, line_of, parse_toml
+from mirror.core.error_text import in_words
+from mirror.core.oci import InvalidReferenceError, parse_registry
+from mirror.core.options import (
+    LEASE_SEED,
+    PAGE_SEEDS,
+    ROUTER_PORT,
+    Choice,
+    SettingsError,
+    option,
+    quoted,
+    read_address,
+    read_copies,
+    read_count,
+    read_days,
+    read_flag,
+    read_free_min,
+    read_images,
+    read_loopback,
+    read_optional_text,
+    read_path,
+    read_percent,
+    read_port,
+    read_seconds,
+    read_seed,
+    read_size,
+    read_size_or_share,
+    read_text,
+    words,
+)
+from mirror.core.plain_text import plain_text
+from mirror.p2p.peers.headers import SLOTS
+from mirror.p2p.peers.tls import TlsFiles
+from mirror.upstream.ramp import CONNECTIONS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from mirror.core.disk import FreeMin, Share
+
+ENVIRONMENT_PREFIX: Final = "SKVALLER_"
+CONFIG_VARIABLE: Final = "SKVALLER_CONFIG"
+"""Names the file, as `--config` does."""
+AUTO: Final = "auto"
+STORES: Final = (AUTO, "oci-layout", "containerd")
+VERIFY: Final = ("runtime", "always")
+_SERVICE_PORT: Final = re.compile(r"(?:tcp|udp|sctp)://")
+_UNQUOTED: Final = re.compile(r"^[ \t]*\[registries\.([^\]\"'\s]*[:*?][^\]\"'\s]*)\]", re.MULTILINE)
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+LOG_FORMATS: Final = ("human", "json")
+
+
+def _seeds(text: str) -> tuple[str, ...]:
+    seeds = words(plain_text(text))
+    for seed in seeds:
+        name = seed.removeprefix(LEASE_SEED)
+        if name != seed and not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name):
+            raise ValueError("lease:NAME with the name of a Lease in this pod's namespace")
+    return tuple(seed if seed.startswith((LEASE_SEED, *PAGE_SEEDS)) else read_seed(seed) for seed in seeds)
+
+
+def _registry_patterns(text: str) -> tuple[str, ...]:
+    if not all(re.fullmatch(r"[a-z0-9.:*?\[\]-]+", each) for each in words(text.lower())):
+        raise ValueError("registries without a scheme or path, such as docker.io or *.example.com")
+    return words(text.lower())
+
+
+def _registry_names(text: str) -> tuple[str, ...]:
+    try:
+        return tuple(map(parse_registry, words(text)))
+    except InvalidReferenceError as error:
+        raise ValueError("registries without a scheme, path or pattern, such as docker.io") from error
+
+
+def _own_address(text: str) -> str:
+    return text if text == AUTO else read_address(text)
+
+
+def _both_kinds(text: str) -> str:
+    addresses = [read_address(each) for each in words(text)]
+    if len(addresses) > 2 or len({":" in address for address in addresses}) < len(addresses):
+        raise ValueError("an IPv4 or IPv6 address, or one of each with a comma between them")
+    return ",".join(addresses)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """All settings of an agent. `load` makes one from flags, environment and file."""
+
+    name: str = option(read_text, "This node's name. It must be unique in the cluster.", factory=socket.gethostname)
+    cluster: str = option(
+        read_text,
+        "The cluster's name. The agent refuses agents of another cluster, even if they have the same secret.",
+        default="skvaller",
+    )
+    zone: str = option(read_optional_text, "This node's zone. The agent prefers peers in the same zone.", default="")
+
+    client_address: str = option(
+        read_loopback,
+        "The loopback address on which the agent listens for this node's runtime.",
+        default="127.0.0.1",
+    )
+    client_port: int = option(read_port, "The port for this node's runtime.", default=29990)
+    registry_ports: tuple[RegistryPort, ...] = option(
+        read_registry_ports,
+        "Extra ports on client_address that each serve one registry, for podman, skopeo and Docker's classic store: "
+        "a comma-separated list of NAME=PORT, such as docker.io=29996.",
+        default=(),
+    )
+    address: str = option(
+        _own_address,
+        "The address on which the agent listens for other nodes. Any address but loopback requires secret_file. auto: "
+        "the source address of the route to the seeds, or of the default route; when that changes, the agent exits so "
+        "that it is restarted.",
+        default="127.0.0.1",
+    )
+    advertise_address: str = option(
+        _both_kinds,
+        "The address at which other nodes reach this one. A dual-stack node can list one IPv4 and one IPv6 address, "
+        "separated by a comma, with `::` as its address setting. Default: the value of address.",
+        default="",
+    )
+    peer_port: int = option(read_port, "The port on which the agent serves content to other nodes.", default=29991)
+    publish_port: int = option(read_port, "The port on which the agent publishes gossip.", default=29992)
+    router_port: int = option(
+        read_port, "The port on which the agent answers gossip requests. Seeds use this port.", default=ROUTER_PORT
+    )
+    metrics_port: int = option(read_port, "The port on which the agent serves /metrics, on address.", default=29994)
+    page_token_file: Path | None = option(
+        read_path,
+        "A file with a token (`openssl rand -hex 32`, mode 0600). If set, the agent also serves the live page on "
+        "address and page_port, to clients that have the token. Otherwise the page is available only on this node.",
+        default=None,
+    )
+    page_port: int = option(read_port, "The port of the live page for other machines.", default=29995)
+
+    upload_slots: int = option(
+        read_count,
+        "How many blobs this node uploads at the same time. The agent sends further requests to other nodes, unless "
+        "they have already waited long. More slots make each upload slower.",
+        default=SLOTS,
+    )
+    pieces: bool = option(
+        read_flag,
+        "Whether nodes exchange a layer in pieces. They do so in a zone of more than 32 nodes, for a layer of 16 MB "
+        "or more that fits in half of the free spool and that more than four nodes pull at once. Without pieces, "
+        "this node downloads each layer from one peer at a time, and rollouts in such a zone take longer.",
+        default=True,
+    )
+    chains: bool = option(
+        read_flag,
+        "Whether a zone of up to 32 nodes passes a layer along a chain, which costs least CPU. With false, it behaves "
+        "like a larger zone. Use the same value on all nodes of a zone.",
+        default=True,
+    )
+    upload_rate: int = option(
+        read_size,
+        "The limit for all uploads to other nodes together, in bytes per second. 0 means no limit. Nodes abandon a "
+        "slow source, so combine a low rate with few upload_slots.",
+        default=0,
+    )
+
+    seeds: tuple[str, ...] = option(
+        _seeds,
+        "A comma-separated list of agents through which this one joins the cluster. Each is a host (host:port if its "
+        "router_port is not 29993), the URL of a page that lists hosts, or lease:NAME for the holder of a Lease in "
+        "this pod's namespace. A host name is resolved at each attempt and may have several addresses.",
+        default=(),
+    )
+    secret_file: Path | None = option(
+        read_path,
+        "The file with the cluster secret: at least 32 random bytes, the same on every node. Anyone who can read it "
+        "can join the cluster, so set mode 0600.",
+        default=None,
+    )
+    peer_certificate: Path | None = option(
+        read_path,
+        "This node's certificate in PEM, for TLS between nodes. It requires peer_key and peer_authority. New "
+        "connections use renewed files. TLS costs several times the CPU, because the bytes go through Python.",
+        default=None,
+    )
+    peer_key: Path | None = option(read_path, "The private key of peer_certificate, in PEM.", default=None)
+    peer_authority: Path | None = option(
+        read_path,
+        "The CA certificates in PEM. This CA must sign the certificates of all nodes, and no others.",
+        default=None,
+    )
+    epoch_file: Path | None = option(
+        read_path,
+        "A small file that counts the agent's starts. Without it, a restarted agent relies on what its peers "
+        "remember. Next to it, FILE.keys holds what the agent last advertised, so that it sends only changes after a "
+        "restart. FILE.met holds members to contact when the seeds are down, and FILE.registries the push_registries "
+        "in use.",
+        default=None,
+    )
+
+    store: str = option(
+        Choice(STORES),
+        "Where this node keeps images: `containerd`, or `oci-layout`, a directory that caches what the node pulls. "
+        "`auto` uses containerd if it runs here, unless layout_dir or layout_bytes_max is set or layout_dir already "
+        "has images.",
+        default=AUTO,
+    )
+    layout_dir: Path = option(
+        read_path, "The directory of the oci-layout store.", default=Path("/var/lib/skvaller/layout")
+    )
+    layout_bytes_max: int = option(
+        read_size,
+        "The size limit of the oci-layout store. The least recently used objects are deleted first. 0 keeps nothing.",
+        default=10 * 10**9,
+    )
+    containerd_socket: Path = option(
+        read_path, "The socket of containerd.", default=Path("/run/containerd/containerd.sock")
+    )
+    containerd_namespaces: tuple[str, ...] = option(
+        words,
+        "A comma-separated list of the containerd namespaces whose images are shared by tag.",
+        default=("k8s.io",),
+    )
+    containerd_content_dir: Path | None = option(
+        read_path,
+        "The path at which containerd's content directory is mounted. Default: the path that containerd reports.",
+        default=None,
+    )
+    containerd_pin_bytes_max: int | Share = option(
+        read_size_or_share,
+        "The space for layers that the agent pins for other nodes if containerd deletes layers after unpacking "
+        "(discard_unpacked_layers): a size, or a share of the disk such as 25%. The agent releases the oldest layers "
+        "first. 0 releases all. After an uninstall, run `ctr -n k8s.io leases rm --sync skvaller`.",
+        default=0,
+    )
+    disk_free_min: FreeMin = option(
+        read_free_min,
+        "The free space that the agent leaves on each disk: a share such as 12%, or a size such as 5G. Set it two "
+        "percentage points above the kubelet's eviction threshold. `auto` fits the kubelet's default of 15%, and "
+        "leaves at most 2 GB on a machine without a kubelet.",
+        default="auto",
+    )
+
+    commands_need_secret: bool = option(
+        read_flag,
+        "Whether commands that affect all nodes (`skvaller mirroring --everywhere`, `skvaller invalidate`) require "
+        "the cluster secret. Otherwise any process on a node can run them. Set it on all nodes.",
+        default=False,
+    )
+    mirroring: bool = option(
+        read_flag,
+        "The kill switch. If false, the agent answers every pull with 404, and the runtime uses the registry.",
+        default=True,
+    )
+    registries: Mapping[str, RegistrySettings] = option(
+        read_words,
+        "Rules for registries, and the URLs of those that are not at https://<name>: a space-separated list of "
+        'NAME=URL or NAME=URL,KEY=VALUE (ca_file, authorize, ...). In the file, use [registries."NAME"] tables. '
+        "`skvaller schema` lists the keys.",
+        factory=dict,
+    )
+    registry_connections: int = option(
+        read_count,
+        "The most connections over which this node downloads one large layer from a registry. The agent adds "
+        "connections only while they make the download faster. 1 turns parallel ranges off.",
+        default=CONNECTIONS_MAX,
+    )
+    registries_dir: Path = option(
+        read_path,
+        "containerd's config_path: one directory, or several separated by colons. The agent uses the hosts and "
+        "certificates in its hosts.toml files, unless `registries` sets a URL for the registry.",
+        default=Path("/etc/containerd/certs.d:/etc/docker/certs.d"),
+    )
+
+    prefetch_images: tuple[str, ...] = option(
+        read_images,
+        "A comma-separated list of up to 100 images that this node prefetches, such as docker.io/library/nginx:1.27. "
+        "The agent checks every 10 minutes that they are present.",
+        default=(),
+    )
+    prefetch_namespace: str = option(
+        read_text,
+        "The containerd namespace that images are prefetched into: k8s.io for Kubernetes and crictl, default for ctr "
+        "and nerdctl.",
+        default="k8s.io",
+    )
+    docker_socket: Path | None = option(
+        read_path,
+        "The socket of Docker Engine. If it is set, Docker pulls the images that are prefetched.",
+        default=None,
+    )
+    prefetch_disk_percent_max: int = option(
+        read_percent,
+        "Prefetching stops at this disk usage, in percent. Stay well below 85, where the kubelet starts to delete "
+        "images.",
+        default=75,
+    )
+    prefetch_auth_file: Path | None = option(
+        read_path,
+        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Without it, they can "
+        "fetch only public images. Every pod on the node can use a private image that was prefetched this way.",
+        default=None,
+    )
+
+    prefetch_rollouts: tuple[str, ...] = option(
+        read_repositories,
+        "Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch "
+        "and unpack it. Either true, or a list of repositories such as quay.io/team/*. Set it on all nodes.",
+        default=(),
+    )
+    prefetch_join_percent: int = option(
+        read_percent,
+        "A new node prefetches the images that at least this percentage of the nodes with its zone and architecture "
+        "use, the most used first. 0 disables it, 80 is a good value, and a lower value fetches more.",
+        default=0,
+    )
+    prefetch_join_timeout_s: float = option(
+        read_seconds,
+        "How many seconds `skvaller untaint --prefetched` waits for those images before the node accepts pods anyway.",
+        default=300.0,
+    )
+    prefetch_copies: int = option(
+        read_copies,
+        "The minimum number of nodes that hold each image in use. Nodes in other zones make the missing copies "
+        "first. 0 disables it.",
+        default=0,
+    )
+
+    push: bool = option(
+        read_flag,
+        "Accept images for skvaller.internal (`skvaller load`, `docker push`) and keep copies of them. Set it on all "
+        "nodes. It needs a secret_file.",
+        default=False,
+    )
+    push_dir: Path = option(
+        read_path, "The directory for this node's copies of pushed images.", default=Path("/var/lib/skvaller/pushed")
+    )
+    push_bytes_max: int = option(
+        read_size,
+        "Size limit of push_dir. A full node refuses further images and deletes none. With 0, the node can pull pushed "
+        "images but holds no copies.",
+        default=10 * 10**9,
+    )
+    push_nodes: tuple[str, ...] = option(
+        words,
+        "The nodes that keep copies of pushed images: names or patterns such as system-*, separated by commas. Name at "
+        "least three that no autoscaler deletes. By default, all nodes keep copies.",
+        default=(),
+    )
+    push_expiry_days: float = option(
+        read_days, "Images that are pushed to this node are removed after this many days. 0 keeps them.", default=0.0
+    )
+    push_registries: tuple[str, ...] = option(
+        _registry_patterns,
+        "More registries that the cluster answers for, like skvaller.internal: names or patterns, separated by commas. "
+        "They accept pushes and are never contacted. Set the same list on all nodes.",
+        default=(),
+    )
+
+    job_registries: tuple[str, ...] = option(
+        _registry_names,
+        "Makes this a job agent, which serves the public images of these registries to builds in pods: names separated "
+        "by commas. A job agent needs the oci-layout store, keeps no copies of pushed images and does not prefetch.",
+        default=(),
+    )
+    job_auth_file: Path | None = option(
+        read_path,
+        "A Docker config.json with a login that a job agent downloads with, for a higher pull limit. Jobs still get "
+        "only public images.",
+        default=None,
+    )
+    job_mirror_port: int = option(read_port, "A job agent's port for public images, on address.", default=29989)
+    job_push_port: int = option(read_port, "A job agent's port for pushed images, on address.", default=29988)
+
+    spool_dir: Path = option(
+        read_path,
+        "The directory for layers in transit, which the agent keeps in unnamed files. It is created if necessary. Do "
+        "not use a tmpfs, which takes memory.",
+        default=Path("/tmp"),  # noqa: S108 - files there are made without a name
+    )
+    spool_bytes_max: int = option(
+        read_size,
+        "The size limit of spool_dir. It need not fit your largest layer: other nodes read a large layer from the "
+        "file that containerd is writing. When the spool is full, the agent uses up to 64 MiB of memory instead.",
+        default=4 * 10**9,
+    )
+    verify: str = option(
+        Choice(VERIFY),
+        "`runtime`: the runtime verifies objects above 8 MB, and the agent hashes only suspect ones. `always`: the "
+        "agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. It then refuses a "
+        "large or slow object if the spool is full or the range is far ahead of the download; containerd falls back "
+        "to the registry, but podman's pull fails.",
+        default="runtime",
+    )
+
+    grace_s: float = option(
+        read_seconds, "How many seconds running transfers have to finish after SIGTERM.", default=20.0
+    )
+    log_format: str = option(
+        Choice(LOG_FORMATS), "The log format: human, or json with one object per line.", default="human"
+    )
+    log_level: str = option(Choice(LOG_LEVELS), "The log level: debug, info, warning or error.", default="info")
+
+    def __post_init__(self) -> None:
+        ports = [self.client_port, self.peer_port, self.publish_port, self.router_port, self.metrics_port]
+        if self.page_token_file is not None:
+            ports.append(self.page_port)
+        ports += [each.port for each in self.registry_ports]
+        if self.job_registries:
+            ports += [self.job_mirror_port, self.job_push_port]
+            if self.store != "oci-layout":
+                raise SettingsError(
+                    'job_registries needs store = "oci-layout": jobs must not reach a node\'s own agent'
+                )
+        if len(set(ports)) != len(ports):
+            raise SettingsError(f"the ports must differ from each other, but are {ports}")
+        if self.secret_file is None and (self.address == AUTO or not ip_address(self.address).is_loopback):
+            raise SettingsError(
+                f"address: {self.address!r} is not allowed without a secret_file: "
+                "make one with `(umask 077; openssl rand -base64 32 > FILE)` and give it to every node"
+            )
+        if self.commands_need_secret and self.secret_file is None:
+            raise SettingsError("commands_need_secret takes a secret_file")
+        if self.push and self.secret_file is None:
+            raise SettingsError("push needs a secret_file: the push token is derived from the cluster secret")
+        tls = [self.peer_certificate, self.peer_key, self.peer_authority]
+        if any(tls) and not all(tls):
+            raise SettingsError("peer_certificate, peer_key and peer_authority go together: set all three, or none")
+        if not self.advertise_address:
+            object.__setattr__(self, "advertise_address", self.address)
+        if any(each != AUTO and ip_address(each).is_unspecified for each in self.advertise_address.split(",")):
+            raise SettingsError(
+                f"advertise_address: {self.advertise_address!r} reaches no node; give the address of this one"
+            )
+
+    @property
+    def peer_tls(self) -> TlsFiles | None:
+        """What peers speak TLS with, if they do."""
+        if self.peer_certificate is None or self.peer_key is None or self.peer_authority is None:
+            return None
+        return TlsFiles(self.peer_certificate, self.peer_key, self.peer_authority)
+
+    @property
+    def first_address(self) -> str:
+        """Where other nodes reach this one."""
+        return self.advertise_address.partition(",")[0]
+
+    @property
+    def other_address(self) -> str:
+        """Where nodes reach it that cannot use the first one, if there is another."""
+        return self.advertise_address.partition(",")[2]
+
+    @property
+    def own_seed(self) -> str:
+        """What others would set as a seed to join through this agent."""
+        host = f"[{self.first_address}]" if ":" in self.first_address else self.first_address
+        return f"{host}:{self.router_port}"
+
+
+def unread(environment: Mapping[str, str]) -> list[str]:
+    """Remarks on variables that look like settings and are none."""
+    return unread_variables(environment, {CONFIG_VARIABLE, *(_variable(setting.name) for setting in fields(Settings))})
+
+
+def load(
+    flags: Mapping[str, str], environment: Mapping[str, str], file: Path | None, content: str | None = None
+) -> Settings:
+    """Make the settings; `flags` has the texts of those given, by name. Raises `SettingsError`.
+
+    `content` is what the file is about to have, if that is not there yet.
+    """
+    tables, texts = _read_file(file, content) if file is not None else ({}, {})
+    known = {setting.name: setting for setting in fields(Settings)}
+    for name, setting in known.items():
+        variable = _variable(name)
+        given = {f"environment variable {variable}": read_variable(environment, variable)}
+        given[f"flag --{name.replace('_', '-')}"] = flags.get(name)
+        for where, text in given.items():
+            if text is not None and name == "registries":
+                _parse(setting, text, where)
+                tables = combine(tables, split_words(text))
+            elif text is not None:
+                texts[name] = text, where
+    values = {name: _parse(known[name], text, where) for name, (text, where) in texts.items()}
+    return Settings(registries=read_tables(tables), **values)
+
+
+def _variable(name: str) -> str:
+    return ENVIRONMENT_PREFIX + name.upper()
+
+
+def read_variable(environment: Mapping[str, str], name: str) -> str | None:
+    """The text of a variable, without the line ends that some files of variables leave in it.
+
+    None when it is empty, as templates leave it, or is the port of a Service, for which Kubernetes makes variables.
+    """
+    text = environment.get(name, "").strip("\t\r\n")
+    return None if not text or _SERVICE_PORT.match(text) else text
+
+
+def _parse(setting: Field[Any], text: str, where: str) -> Any:
+    try:
+        return setting.metadata["parse"](text)
+    except ValueError as error:
+        raise SettingsError(f"{where}: {quoted(text)} is not allowed; it takes {error}") from error
+
+
+def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[str, Any]], dict[str, tuple[str, str]]]:
+    """The tables of registries, which are right, and the texts of all other settings in a file, each with its place."""
+    try:
+        text = file.read_text(encoding="utf-8-sig") if content is None else content
+    except (OSError, UnicodeError) as error:
+        raise SettingsError(f"{file}: {in_words(error, with_file=False)}") from error
+    try:
+        document = parse_toml(text)
+    except TOML_ERRORS as error:
+        raise SettingsError(f"{file}: {error}{_missing_quotes(text)}") from error
+    tables: Mapping[str, Mapping[str, Any]] = {}
+    texts = {}
+    known = {setting.name for setting in fields(Settings)}
+    for name, value in document.items():
+        where = _place(file, text, (name,))
+        if name not in known:
+            remedy = question(name, known) or "; `skvaller help serve` lists the settings"
+            raise SettingsError(f"{where} is no setting{remedy}")
+        if name == "registries":
+            try:
+                read_tables(value)
+            except TableError as error:
+                if len(error.keys) == 2 and error.keys[1] in known:
+                    raise SettingsError(
+                        f"{_place(file, text, (name, *error.keys))} is not a rule for a registry: "
+                        f"move {error.keys[1]} above the first [table] of the file"
+                    ) from error
+                raise SettingsError(f"{_place(file, text, (name, *error.keys))} takes {error}") from error
+            tables = value
+        elif isinstance(value, list):
+            texts[name] = ",".join(str(part) for part in value), where
+        else:
+            texts[name] = str(value), where
+    return tables, texts
+
+
+def _missing_quotes(text: str) -> str:
+    """What to write where the name of a registry is no key without quotation marks."""
+    name = _UNQUOTED.search(text)
+    return f'; a registry with a colon or a star stands in quotation marks: [registries."{name[1]}"]' if name else ""
+
+
+def _place(file: Path, text: str, keys: tuple[str, ...]) -> str:
+    """The place of a key in a file, in words."""
+    line = line_of(text, keys)
+    dotted = ".".join(key if key.isidentifier() else f'"{key}"' for key in keys)
+    return f"{file}, line {line}: {dotted}" if line else f"{file}: {dotted}"

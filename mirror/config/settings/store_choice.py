@@ -1,0 +1,92 @@
+"""Which store an agent uses when the setting `store` is `auto`: the first of these that is so.
+
+1. `layout_dir` or `layout_bytes_max` was set: the layout.
+2. `layout_dir` has images, as of an agent of before: the layout, so that they are still served.
+3. A containerd answers that serves pods, or has images: containerd. (Docker's own has neither, and a user who may not
+   use its socket gets no answer.)
+4. The layout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from dataclasses import fields
+from typing import TYPE_CHECKING, Final
+
+from mirror.config.settings.settings import AUTO, Settings
+from mirror.core.errors import UnavailableError
+from mirror.stores.containerd.connection import connect
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+CONTAINERD: Final = "containerd"
+LAYOUT: Final = "oci-layout"
+BOOT_S: Final = 300.0
+WAIT_S: Final = 30.0
+LOOK_S: Final = 0.5
+_DEFAULTS: Final = {each.name: each.default for each in fields(Settings)}
+
+
+async def choose_store(settings: Settings) -> tuple[str, str]:
+    """The store to use, and why; the reason is empty when the operator chose."""
+    if settings.store != AUTO:
+        return settings.store, ""
+    if name := wants_layout(settings):
+        return LAYOUT, f"{name} is set"
+    if has_blobs(settings.layout_dir):
+        return LAYOUT, f"{settings.layout_dir} already has images"
+    if await _has_images(settings.containerd_socket) or await _comes(settings.containerd_socket):
+        return CONTAINERD, f"it runs at {settings.containerd_socket}"
+    return LAYOUT, f"no containerd with images answers at {settings.containerd_socket}"
+
+
+def wants_layout(settings: Settings) -> str:
+    """The name of a setting by which the operator asks for the layout; "" if none does."""
+    return next((name for name in ("layout_dir", "layout_bytes_max") if getattr(settings, name) != _DEFAULTS[name]), "")
+
+
+def has_blobs(directory: Path) -> bool:
+    """Whether there is any object in an OCI layout, or in containerd's content directory. Blocks."""
+    try:
+        return any(True for _ in directory.glob("blobs/*/*"))
+    except OSError:
+        return False
+
+
+async def _comes(socket: Path) -> bool:
+    """Wait for a containerd that starts later than this agent when the machine does: the choice lasts."""
+    if os.geteuid() != 0:
+        return False  # the socket is root's
+    deadline = time.monotonic() + WAIT_S
+    while _is_booting() and shutil.which("containerd") and time.monotonic() < deadline:
+        await asyncio.sleep(LOOK_S)
+        if await _has_images(socket):
+            return True
+    return False
+
+
+def _is_booting() -> bool:
+    return time.clock_gettime(time.CLOCK_BOOTTIME) < BOOT_S
+
+
+async def _has_images(socket: Path) -> bool:
+    """Whether the containerd at `socket` serves pods, or has images."""
+    if not os.path.exists(socket):  # noqa: ASYNC240, PTH110 (false also where this user may not look)
+        return False
+    from mirror.stores.containerd.runtime import NoCriError, open_runtime  # noqa: PLC0415 (loads gRPC)
+
+    try:
+        async with open_runtime(socket) as runtime:
+            await runtime.version()
+            try:
+                await runtime.check_pods()
+            except NoCriError:
+                async with connect(socket) as containerd:
+                    return has_blobs(await containerd.content_directory())
+    except UnavailableError:
+        return False
+    return True

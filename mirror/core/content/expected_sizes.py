@@ -1,0 +1,58 @@
+"""The sizes that manifests state for their objects. A source that reports another size is rejected at once.
+
+A manifest is verified, while the size of a layer is only what its source says. A registry or cache with a truncated
+layer would otherwise fail the pull, because the runtime finds out only at the end.
+
+A size applies only in the manifest's own repository: another one may list the same digest with a wrong size.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.manifest import listed
+from mirror.core.content.source import MemoryBody, read_all
+from mirror.core.oci import DOCKER_MANIFEST, MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mirror.core.content.source import Content, Request
+    from mirror.core.oci import Repository
+
+SIZES_MAX: Final = 16384
+"""About 5 MB. The oldest size is dropped first."""
+_IMAGE_TYPES: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
+
+
+class ExpectedSizes:
+    """Remembers sizes. `expect` is called with the objects of each image, which the client will ask for next."""
+
+    def __init__(self, expect: Callable[[Request, Mapping[Digest, int]], None]) -> None:
+        self._expect = expect
+        self._sizes: OrderedDict[tuple[Repository, Digest], int] = OrderedDict()
+
+    def expected(self, request: Request) -> Request:
+        """The request with the size that its object has to have, where that is known (`Request.size`)."""
+        size = self._sizes.get((request.repository, request.digest))
+        return request if size is None else replace(request, size=size)
+
+    async def learn(self, request: Request, content: Content) -> Content:
+        """The same content. A manifest is read into memory, and what it lists is remembered."""
+        if request.kind is Kind.MANIFEST and content.positions and not content.partial:
+            data = await read_all(content.body, MANIFEST_BYTES_MAX)
+            sizes = {each.digest: each.size for each in listed(data) if each.size}
+            self._learn(request.repository, sizes)
+            if content.descriptor.media_type in _IMAGE_TYPES:
+                self._expect(request, sizes)
+            content.body = MemoryBody(data)
+        return content
+
+    def _learn(self, repository: Repository, sizes: dict[Digest, int]) -> None:
+        for digest, size in sizes.items():
+            self._sizes.pop((repository, digest), None)
+            self._sizes[repository, digest] = size
+        while len(self._sizes) > SIZES_MAX:
+            self._sizes.popitem(last=False)

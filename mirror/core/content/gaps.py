@@ -1,0 +1,129 @@
+"""The piece map of a transfer: which parts of its file are filled, when a blob arrives in any order.
+
+Readers see only the bytes before the first gap (`IncomingFile.written`). The pieces behind it are known here. They are
+served to nodes that download pieces too, and count as written when the gap closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Protocol
+
+from mirror.core.content.piece_state import Arrival, Pieces
+from mirror.core.notifier import Notifier
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable, Sequence
+
+
+class GapFile(Protocol):
+    """What a piece map needs from its file; see `mirror.stores.Ingest`."""
+
+    async def put(self, chunk: bytes, position: int) -> None:
+        """Write bytes beyond what is written. Raises `OSError`."""
+        ...
+
+    async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
+        """The same with the bytes that have arrived on a connection."""
+        ...
+
+
+class Gaps:
+    """The pieces of an object of `size` bytes, and the file that they go into."""
+
+    wanted = False
+    """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
+    starved = False
+    """Whether the last wait for a piece was given up, and none has come since."""
+
+    def __init__(self, file: GapFile, size: int) -> None:
+        self.file = file
+        self.pieces = Pieces(size)
+        self.closed = False
+        self.in_order = False
+        """Whether a stream delivers the rest now, so that no peer is asked for pieces."""
+        self.on_wanted: Callable[[], None] = lambda: None
+        self.sources: dict[int, str] = {}
+        """The peer that sends each piece that is arriving."""
+        self.last_source = ""
+        self.givers: dict[int, Sequence[str]] = {}
+        """The origins of each piece, as its sender reports them."""
+        self.relays: set[str] = set()
+        """The peers that passed on pieces of other origins."""
+        self.tasks: set[asyncio.Task[None]] = set()
+        """The tasks that write pieces."""
+        self.writing = asyncio.Lock()
+        """Held during each write: the kernel allows one at a time, and other threads would spin."""
+        self._changed = Notifier()
+
+    @property
+    def reached(self) -> int:
+        """The position of the first missing byte."""
+        pieces = self.pieces
+        return min(self._has(pieces.first), pieces.size)
+
+    @property
+    def come(self) -> int:
+        """The start of the first incomplete piece, or of the last piece: a request for the rest is never empty."""
+        pieces = self.pieces
+        return min(pieces.first, pieces.count - 1) * pieces.piece_bytes
+
+    def has(self, position: int) -> int:
+        """The position of the first missing byte from `position` on, or the end of that piece."""
+        return max(position, self._has(position // self.pieces.piece_bytes))
+
+    def written(self, size: int) -> None:
+        """A stream has written the first `size` bytes."""
+        pieces = self.pieces
+        while not pieces.whole:
+            piece, have = pieces.first, size - pieces.first * pieces.piece_bytes
+            if piece not in pieces.coming:
+                had = max(0, min(have, pieces.size_of(piece)))
+                began_at = asyncio.get_running_loop().time()
+                pieces.begin(piece, Arrival(pieces.size_of(piece), began_at, had, had))
+            arrival = pieces.coming[piece]
+            arrival.have = max(arrival.have, min(have, arrival.size))
+            if have < arrival.size:
+                break
+            pieces.end(piece)
+        self.ring()
+
+    def want(self) -> None:
+        """Other nodes want the blob too, and no peer streams it to them."""
+        if not self.wanted:
+            self.wanted = True
+            self.on_wanted()
+
+    def ring(self) -> None:
+        """Wake the tasks in `changed`."""
+        self._changed.notify()
+
+    async def changed(self) -> None:
+        """Wait until more bytes have arrived, or the download has ended."""
+        await self._changed.wait()
+
+    async def stop(self, *, for_good: bool = False) -> None:
+        """Stop writing pieces until `resume`."""
+        self.in_order = True
+        if for_good:
+            self.closed, self.on_wanted = True, lambda: None  # it refers to a response, and that to this
+        self.ring()
+        tasks = list(self.tasks)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def resume(self) -> None:
+        """Pieces may come again."""
+        if self.in_order and self.pieces.first in self.pieces.coming:
+            self.pieces.end(self.pieces.first)
+        self.in_order = False
+
+    def _has(self, piece: int) -> int:
+        pieces, start = self.pieces, piece * self.pieces.piece_bytes
+        if piece >= pieces.count or pieces.here >> piece & 1:
+            return start + (pieces.size_of(piece) if piece < pieces.count else 0)
+        arrival = pieces.coming.get(piece)
+        return start + int(arrival.have) if arrival else start

@@ -1,0 +1,198 @@
+"""What reading an object over HTTP has in common, be the server a peer or a registry.
+
+Everything a server can get wrong becomes an `UnavailableError` here: no answer in time, a body that ends early or
+is encoded, a length or range that does not fit, a header that does not parse.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Mapping
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
+
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError, without_credentials
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, InvalidReferenceError, Kind, is_manifest_type
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mirror.core.content.source import Request
+
+SIZE_DIGITS_MAX: Final = 18
+_CONTENT_RANGE = re.compile(
+    rf"bytes (\d{{1,{SIZE_DIGITS_MAX}}})-(\d{{1,{SIZE_DIGITS_MAX}}})/(\d{{1,{SIZE_DIGITS_MAX}}}|\*)"
+)
+_UNSATISFIED_RANGE = re.compile(rf"bytes \*/(\d{{1,{SIZE_DIGITS_MAX}}})")
+_QUERY = re.compile(r"\?\S+")
+_MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}")
+
+REGISTRY_SILENCE_S: Final = 330.0
+"""How long a registry may pause within a blob. This is longer than the five minutes that containerd waits by default
+(`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
+
+OPENED: Final = frozenset({200, 206, 416})
+"""The answers to a GET that say something of the object: its bytes, some of them, or that it ends before the range."""
+
+
+class Headers(Mapping[str, str]):
+    """The headers of an answer, by their names in any case. Of several with one name the first counts."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, list[str]] = {}
+
+    def add(self, name: str, value: str) -> None:
+        """One more header."""
+        self._values.setdefault(name.lower(), []).append(value)
+
+    def getall(self, name: str, default: Sequence[str] = ()) -> Sequence[str]:
+        """The values of all headers of a name."""
+        return self._values.get(name.lower(), default)
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower()][0]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+class Head(Protocol):
+    """The head of a server's answer, whichever client read it."""
+
+    @property
+    def status(self) -> int:
+        """The status code."""
+        ...
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers; their names in any case."""
+        ...
+
+
+def read_head(request: Request, response: Head) -> tuple[Descriptor, range | None, int]:
+    """What the answer to a GET by digest (one of `OPENED`) gives; raises `UnavailableError` when it is of no use.
+
+    The object, the positions of it that will be given, and how many bytes of the body to skip first.
+    """
+    descriptor, positions, skip = _read_head(request, response)
+    if request.size is not None and descriptor.size not in {None, request.size}:
+        raise UnavailableError(f"it has {descriptor.size} bytes of the object's {request.size}")
+    return descriptor, positions, skip
+
+
+def _read_head(request: Request, response: Head) -> tuple[Descriptor, range | None, int]:
+    if response.status == 416:
+        match = _UNSATISFIED_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        if match is None or request.range is None or request.range.resolve(int(match[1])):
+            raise UnavailableError(f"it refused {request.range} without a reason")
+        return Descriptor(OCTET_STREAM, request.digest, int(match[1])), range(0), 0
+    media_type = read_media_type(request, response)
+    if response.status == 206:
+        match = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        size = request.size if match is None or match[3] == "*" else int(match[3])
+        if match is None or size is None or request.range is None:
+            raise UnavailableError("a partial answer without a usable Content-Range")
+        first, last = int(match[1]), int(match[2])
+        positions = request.range.resolve(size)
+        if positions != range(first, last + 1):
+            raise UnavailableError(f"bytes {first}-{last} of {size} came instead of {request.range}")
+        refuse_encoded(response, size, request.size)
+        return Descriptor(media_type, request.digest, size), positions, 0
+    length = read_length(response)
+    if length == 0 and not request.digest.matches(b""):
+        raise UnavailableError("an answer without a body")
+    refuse_encoded(response, length, request.size)
+    if length is None:  # it comes in chunks, say: then the object has the size that its manifest gives
+        length = request.size
+    descriptor = Descriptor(media_type, request.digest, length)
+    if request.range is None:
+        return descriptor, None if length is None else range(length), 0
+    if length is None:
+        raise UnavailableError("a range was asked for, and an answer of unknown length came")
+    # The server ignored the range (RFC 9110 section 14.2 allows it): skip what was not asked for.
+    positions = request.range.resolve(length)
+    return descriptor, positions, positions.start if positions else 0
+
+
+def read_descriptor(request: Request, response: Head) -> Descriptor | None:
+    """What a 200 to a HEAD says; None when it leaves out what a client has to know, or that is of no use."""
+    try:
+        digest = request.reference
+        if not isinstance(digest, Digest):
+            digest = Digest.parse(response.headers.get("Docker-Content-Digest", ""))
+        descriptor = Descriptor(read_media_type(request, response), digest, read_length(response))
+    except (InvalidReferenceError, UnavailableError):
+        return None
+    if request.kind is Kind.MANIFEST and not is_manifest_type(descriptor.media_type):
+        return None
+    # Some servers say 0 to each HEAD, since no body comes.
+    return descriptor if descriptor.size or digest.matches(b"") else None
+
+
+def read_media_type(request: Request, response: Head) -> str:
+    """The media type of a manifest, as the server has it; blobs are bytes, whatever that calls them."""
+    media_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
+    return OCTET_STREAM if request.kind is Kind.BLOB or not _MEDIA_TYPE.fullmatch(media_type) else media_type
+
+
+def is_page(response: Head) -> bool:
+    """Whether an answer is for people: a login, an error of a proxy."""
+    return response.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "text/html"
+
+
+def read_length(response: Head) -> int | None:
+    """The Content-Length, if there is a usable one."""
+    text = response.headers.get("Content-Length")
+    if text is None:
+        return None
+    if not (text.isascii() and text.isdecimal() and len(text) <= SIZE_DIGITS_MAX):
+        raise UnavailableError("the Content-Length is not a number")
+    return int(text)
+
+
+def refuse_encoded(response: Head, length: int | None = None, size: int | None = None) -> None:
+    """Refuse a body that may be encoded, and is too large to be verified before its first byte goes out.
+
+    Some servers call a layer encoded that they give as it is, because it is compressed. So the digest decides, or
+    whether the `length` of the body is the `size` of the object by its manifest.
+    """
+    encoding = read_encoding(response)
+    if encoding and (length is None or length != size) and (length or size or inf) > VERIFY_FIRST_BYTES_MAX:
+        raise UnavailableError(f"the body is encoded as {encoding[:32]!r}, although it was asked for as it is")
+
+
+def read_encoding(response: Head) -> str:
+    """How a body is encoded, in lower case; "" when it is not."""
+    encoding = response.headers.get("Content-Encoding", "").strip().lower()
+    return "" if encoding == "identity" else encoding
+
+
+def decode(data: bytes, encoding: str, bytes_max: int) -> bytes:
+    """A body as it was before it was encoded so (`read_encoding`). Raises ValueError, also when it is too large."""
+    if not encoding:
+        return data
+    if encoding not in {"gzip", "x-gzip", "deflate"}:
+        raise ValueError(f"a body that is encoded as {encoding[:32]!r}")
+    decoder = zlib.decompressobj(wbits=zlib.MAX_WBITS | 32)  # either format, as its own head says
+    try:
+        decoded = decoder.decompress(data, bytes_max)
+    except zlib.error as error:
+        raise ValueError(f"a body that is not {encoding}: {error}") from error
+    if decoder.unconsumed_tail or not decoder.eof:
+        raise ValueError(f"a body of more than {bytes_max} bytes, or not all of it")
+    return decoded
+
+
+def reason(error: BaseException) -> str:
+    """An error in one line and in words.
+
+    Its URLs let nobody in: links to storage are signed in their queries. Bytes that are no text are escaped.
+    """
+    return _QUERY.sub("?...", without_credentials(in_words(error))).encode(errors="backslashreplace").decode()

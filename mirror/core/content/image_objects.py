@@ -1,0 +1,109 @@
+"""The walks from an index to its images and their layers: for this machine's platform, or for all platforms."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+
+from mirror.core.content.manifest import Described, descriptors
+from mirror.core.content.platforms import best_first
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import SourceError
+from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind, Repository
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from mirror.core.content.source import Source
+
+CHILDREN_MAX: Final = 64
+NESTING_MAX: Final = 8
+"""How many indexes may be inside each other."""
+_ANY: Final = Repository.parse("localhost", "any")
+"""A store finds a digest whatever repository it is asked for in."""
+
+
+class Step(NamedTuple):
+    """An index or a manifest on the walk, and what it lists."""
+
+    digest: Digest
+    data: bytes
+    objects: list[Described]
+
+    @property
+    def children(self) -> list[Described]:
+        """The manifests that it lists. Only an index has any."""
+        return [each for each in self.objects if each.kind is Kind.MANIFEST]
+
+
+class _Parsed(Protocol):
+    @property
+    def children(self) -> list[Described]: ...
+
+
+_Manifest = TypeVar("_Manifest", bound=_Parsed)
+
+
+def walk_all_images(
+    read: Callable[[Digest], _Manifest | None], root: Digest
+) -> Iterator[tuple[Described, _Manifest | None]]:
+    """Each entry of an index with its manifest, and nested indexes replaced by their entries.
+
+    `read` is called once for each manifest or index, and returns None if it is missing. A `root` that lists no
+    manifests is the only entry itself, with an empty descriptor.
+    """
+    entries, indexes = [Described("manifest", root, None, {})], set()
+    manifests: dict[Digest, _Manifest | None] = {}
+    for entry in entries:
+        if entry.digest not in manifests:
+            manifests[entry.digest] = manifest = read(entry.digest)
+            if manifest is not None and (children := manifest.children):
+                entries += children
+                indexes.add(entry.digest)
+        if entry.digest not in indexes:
+            yield entry, manifests[entry.digest]
+
+
+async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest) -> list[Step]:
+    """The indexes from `root` on, and last the manifest that this machine runs. Empty if it runs none of them.
+
+    Raises what `read` raises, and ValueError for an invalid manifest.
+    """
+    steps, digest = [], root
+    for _ in range(NESTING_MAX + 1):
+        data = await read(digest)
+        steps.append(step := Step(digest, data, descriptors(data)))
+        if not step.children:
+            return steps
+        if not (suitable := best_first(step.children)):
+            return []
+        digest = suitable[0].digest
+    raise ValueError("its indexes are nested too deeply")
+
+
+async def read_manifest(source: Source, repository: Repository, digest: Digest) -> bytes:
+    """A manifest's bytes. Raises `SourceError`."""
+    content = await source.open(Request(repository, Kind.MANIFEST, digest))
+    return await read_all(content.body, MANIFEST_BYTES_MAX)
+
+
+async def image_objects(store: Source, digest: Digest) -> dict[Digest, int] | None:
+    """The sizes of an image's blobs by digest, 0 where unknown; None if the store does not have its manifest.
+
+    An index counts as its image for this machine. If the store lacks that one, it counts as those that the store has.
+    """
+    read = partial(read_manifest, store, _ANY)
+
+    async def image(root: Digest) -> list[Step]:
+        try:
+            return (await walk_to_image(read, root))[-1:]
+        except (SourceError, ValueError):
+            return []
+
+    found = await image(digest)
+    if not found:
+        with suppress(SourceError, ValueError):
+            children = [each for each in descriptors(await read(digest)) if each.kind is Kind.MANIFEST]
+            found = [step for each in children[:CHILDREN_MAX] for step in await image(each.digest)]
+    return {each.digest: each.size or 0 for step in found for each in step.objects} if found else None

@@ -1,0 +1,174 @@
+"""The file that a blob is written to. Only this class knows which of its bytes are valid: the first `written`.
+
+Every write names its offset, because the readers' descriptors share the file position. After a failed write the valid
+bytes can still be read, but nothing is added. A connection that fails before it delivers a byte changes nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.socket_to_file import NoRoomError, receive, splice, write_all
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable, Iterator, Sequence
+    from io import FileIO
+
+    from mirror.core.oci import Digest, Hasher
+
+
+READ_BYTES: Final = 1024 * 1024
+
+
+class IncomingFile:
+    """`make` creates the file for the first byte. With a `digest`, the bytes are hashed as they arrive.
+
+    `prepare(file, start, stop)` is called before each write, and may raise `NoRoomError`. All methods may block, so
+    they are for threads.
+    """
+
+    def __init__(
+        self,
+        make: Callable[[], FileIO],
+        digest: Digest | None,
+        prepare: Callable[[int, int, int], None],
+    ) -> None:
+        self.written = 0
+        self._make = make
+        self._hash = digest.hasher() if digest else None
+        self._digest = digest
+        self._overwritten = False
+        self._prepare = prepare
+        self._lock = threading.Lock()
+        self._file: FileIO | None = None
+        self._ended = False
+
+    def write(self, chunks: Sequence[bytes]) -> None:
+        """Add bytes. Raises `NoRoomError`."""
+        with self._adding() as file:
+            for chunk in chunks:
+                self._add(file, chunk)
+
+    def write_from(self, connection: socket.socket, wanted: int) -> int:
+        """Add what has come on a connection; see `mirror.stores.Ingest`."""
+        with self._adding() as file:
+            if self._hash is not None:
+                return receive(connection, wanted, lambda part: self._add(file, part))
+            self._prepare(file, self.written, self.written + wanted)
+            length = splice(connection, wanted, file, self.written)
+            self.written += length
+            return length
+
+    def skip(self, position: int) -> None:
+        """Start at `position`, because no reader needs the bytes before it. Only for a file that is not hashed."""
+        assert self._hash is None, "all of it is hashed"
+        self.written = position
+
+    def put(self, chunk: bytes, position: int) -> None:
+        """Write bytes behind a gap. They count as `written` only after `extend`. Raises `NoRoomError`."""
+        with self._apart(position, len(chunk)) as file:
+            write_all(file, chunk, position)
+
+    def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
+        """The same from a connection. Several threads may do this at once, at different positions."""
+        with self._apart(position, wanted) as file:
+            return splice(connection, wanted, file, position)
+
+    def extend(self, stop: int) -> None:
+        """Count the bytes up to `stop` as written. If the file is hashed, this reads them back."""
+        with self._adding() as file:
+            if self._hash is not None:
+                _hash_part(file, self.written, stop, self._hash)
+            self.written = stop
+
+    def reader(self) -> int:
+        """A descriptor on what was written, the caller's to close; after the first write."""
+        assert self._file is not None, "nothing was written yet"
+        return os.dup(self._file.fileno())
+
+    @contextmanager
+    def held(self) -> Iterator[int | None]:
+        """The file's descriptor while nobody writes; None when it has ended, or not begun."""
+        with self._lock:
+            yield None if self._ended or self._file is None else self._file.fileno()
+
+    def finish(self) -> str:
+        """Close the file. Returns the digest of the written bytes in hex, or "" if it is unknown."""
+        with self._lock:
+            try:
+                if self._ended or self._hash is None or self._digest is None:
+                    return ""
+                if self._overwritten:
+                    self._hash = self._digest.hasher()
+                    _hash_part(self._open().fileno(), 0, self.written, self._hash)
+                return self._hash.hexdigest()
+            except NoRoomError:
+                return ""
+            finally:
+                self._end()
+
+    def _add(self, file: int, part: bytes | memoryview) -> None:
+        stop = self.written + len(part)
+        self._prepare(file, self.written, stop)
+        write_all(file, part, self.written)
+        if self._hash is not None:
+            self._hash.update(part)
+        self.written = stop
+
+    @contextmanager
+    def _apart(self, position: int, length: int) -> Iterator[int]:
+        """A separate descriptor, so that the write holds no lock and survives `finish`."""
+        with self._lock:
+            if self._ended:
+                raise NoRoomError("it was given up")
+            opened = self._open().fileno()
+            self._prepare(opened, position, position + length)
+            file = os.dup(opened)
+        try:
+            yield file
+        finally:
+            os.close(file)
+            with self._lock:  # a piece whose answer was late may cover bytes that were hashed meanwhile
+                self._overwritten |= position < self.written
+
+    @contextmanager
+    def _adding(self) -> Iterator[int]:
+        with self._lock:
+            if self._ended:
+                raise NoRoomError("it was given up")
+            try:
+                yield self._open().fileno()
+            except BaseException as error:
+                # If the connection failed, all that it delivered was written.
+                if isinstance(error, NoRoomError) or not isinstance(error, OSError):
+                    self._end()
+                raise
+
+    def _open(self) -> FileIO:
+        if self._file is None:
+            try:
+                self._file = self._make()
+            except OSError as error:
+                raise NoRoomError(error.errno, error.strerror) from error
+        return self._file
+
+    def _end(self) -> None:
+        self._ended = True
+        if self._file is not None:
+            self._file.close()
+
+
+def _hash_part(file: int, start: int, stop: int, hasher: Hasher) -> None:
+    while start < stop:
+        try:
+            part = os.pread(file, min(READ_BYTES, stop - start), start)
+        except OSError as error:
+            raise NoRoomError(error.errno, error.strerror) from error
+        if not part:
+            raise NoRoomError("what was put there cannot be read")
+        hasher.update(part)
+        start += len(part)

@@ -1,0 +1,275 @@
+"""The resume loop: the one place where a blob continues from another source, at the same offset.
+
+| the current source | the loop |
+|---|---|
+| names a `Content.successor` | continues there |
+| breaks off, or is a peer that is too slow | opens the rest elsewhere, `RESUMES_MAX` times at most |
+| is the registry, and is silent for `SILENCE_S` | keeps that connection until another source delivers bytes |
+| is a peer that waits for the registry, and times out | retries until a source delivers bytes |
+| starts behind pieces that arrived while it was opened | passes those pieces on first |
+| has no replacement | raises `NoSourceLeftError`; `retry` continues with another client's credentials |
+
+The rules for silence make a pull as patient as one without a mirror. TCP carries an open connection over a short loss
+of the uplink, but a runtime that has to open a new one during that time fails its pull.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.chunks import GapsPiece, moved
+from mirror.core.content.http_response import REGISTRY_SILENCE_S
+from mirror.core.content.source import MemoryBody
+from mirror.core.content.trace import What
+from mirror.core.errors import (
+    CorruptError,
+    LeftBehindError,
+    NoBodyError,
+    NoSourceLeftError,
+    SourceError,
+    TooSlowError,
+    UnavailableError,
+    UnusableError,
+)
+from mirror.core.oci import ByteRange
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.source import Content, Request, Source
+
+log = logging.getLogger("mirror.resuming")
+
+RESUMES_MAX: Final = 4
+"""How often one response continues after a source failed. After that the client has to ask again."""
+REOPEN_S_MAX: Final = 30.0
+"""How long one attempt to find another source may take. It has to outlast a silent coordinator plus the registry's
+`READ_TIMEOUT_S`, or a response without a body counts as an unreachable registry and is retried for minutes."""
+SILENCE_S: Final = 5.0
+"""After this long without a byte, a source counts as silent. A lower value costs more requests, but no bytes."""
+CHECK_S: Final = 1.0
+"""How often progress is checked, and the pause between two attempts to replace a silent source."""
+
+
+def resuming(source: Source, request: Request, content: Content, start: int | None = None) -> Content:
+    """Make the body of `content` continue from `source`. A body in memory or of unknown length stays as it is.
+
+    `start` is where the consumer stands, if that may be before the content's first byte (`Request.behind_pieces`).
+    """
+    if content.positions and not isinstance(content.body, MemoryBody):
+        positions = content.positions if start is None else range(start, content.positions.stop)
+        content.body = ResumingBody(source, request, content, positions)
+        content.positions, content.successor, content.resumes = positions, None, True
+    return content
+
+
+class ResumingBody:
+    """The bytes of `content` and of the sources that replace it. Their origins and relays are added to `content`."""
+
+    def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
+        self._source = source
+        self._request = request
+        self._content = content
+        self._current = replace(content)
+        self._position, self._stop = positions.start, positions.stop
+        self._resumes_left = RESUMES_MAX
+        self._piece: Piece | None = None  # the one that the consumer is taking
+        self._silence = (self._position, 0.0)  # where the bytes stand, and for how long
+        self._checking: asyncio.TimerHandle | None = None
+        self._replacing: asyncio.Task[None] | None = None
+        self._replacement: Content | None = None
+        self._no_replacement = ""  # why the search for one has ended
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
+        while True:
+            current, rest = self._current, None
+            if self._request.gaps is not None and current.positions and self._position < current.positions.start:
+                yield GapsPiece(self._request.gaps, current.positions.start - self._position)
+                self._position = current.positions.start
+            # A slow registry has no alternative, and a body that resumes by itself has its own count of resumes.
+            if current.stream is not None and self._resumes_left and not current.resumes:
+                current.stream.leave_if_slow()
+            self._start_checking()
+            try:
+                async with aclosing(current.body.pieces()) as pieces:
+                    async for piece in pieces:
+                        if self._replacing is not None:
+                            await self._stop_replacing()
+                        if piece == b"" and not current.resumes:  # a server that ignores Range is catching up
+                            self._silence = (self._position, 0.0)
+                            continue
+                        if current.successor is not None and (rest := await self._successor()):
+                            break
+                        self._note_origins()
+                        self._piece = piece
+                        yield piece
+                        self._piece = None
+                        self._position += moved(piece)
+            except (CorruptError, NoSourceLeftError):
+                raise
+            except UnavailableError as error:
+                if self._position < self._stop:
+                    rest = await self._recover(error)
+            finally:
+                self._stop_checking()
+                self._current = rest or current  # so that `aclose` finds it, whatever was raised
+            if rest is None:
+                return
+            self._continue_with(rest)
+            await current.body.aclose()
+
+    async def retry(self, source: Source, request: Request) -> None:
+        """After `NoSourceLeftError` and `aclose`, open the rest for another client. Raises as `source` does."""
+        self._source, self._request = source, request
+        self._resumes_left, self._no_replacement, self._piece = RESUMES_MAX, "", None
+        self._continue_with(await self._open_rest())
+
+    async def aclose(self) -> None:
+        """Release the sources."""
+        self._stop_checking()
+        try:
+            await self._stop_replacing()
+        finally:
+            await self._current.body.aclose()
+
+    def _continue_with(self, rest: Content) -> None:
+        self._current, self._silence = rest, (self._position, 0.0)
+        self._content.lineage = rest.lineage
+        self._note_origins()
+
+    def _fits(self, rest: Content) -> bool:
+        """Whether a response starts where the consumer stands, or behind pieces that the consumer has."""
+        latest = max(self._position, self._request.gaps.come if self._request.gaps else 0)
+        positions = rest.positions or range(0)
+        return self._position <= positions.start <= latest and positions.stop == self._stop
+
+    async def _successor(self) -> Content | None:
+        successor = self._current.successor
+        return await successor(self._position) if successor and self._position < self._stop else None
+
+    async def _recover(self, error: UnavailableError) -> Content:
+        """Find the source that continues after the current one has ended early."""
+        self._stop_checking()
+        await self._cancel_search()
+        rest, self._replacement = self._replacement, None
+        if rest is not None and self._fits(rest) and self._resumes_left:
+            self._resumes_left -= 1
+            return rest
+        if rest is not None:
+            await rest.body.aclose()
+        if not isinstance(error, LeftBehindError):
+            try:
+                if rest := await self._successor():  # the source was ended on purpose
+                    return rest
+            except LeftBehindError as reason:
+                error = reason
+        if self._no_replacement or not self._resumes_left:
+            raise NoSourceLeftError(self._no_replacement or str(error)) from error
+        self._resumes_left -= 1
+        log.warning("%s broke off at byte %d: %s", self._request.digest, self._position, error)
+        current = self._current
+        if isinstance(error, TooSlowError):
+            self._request.trace.note(What.STALLED, current.origin, current.holder)
+        if not isinstance(error, LeftBehindError):
+            is_slow = isinstance(error, TooSlowError) and not error.hopeless
+            self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
+        await current.body.aclose()
+        # A peer that is dead or holds bytes back is too slow. Any other silent peer waits for the registry.
+        was_waiting = current.origin == "peer" and self._is_silent() and not isinstance(error, TooSlowError)
+        return await (self._reopen_patiently() if was_waiting else self._reopen())
+
+    async def _open_rest(self) -> Content:
+        size = self._content.descriptor.size
+        part = ByteRange(self._position, None if self._stop == size else self._stop - 1)
+        rest = await self._source.open(replace(self._request, range=part, size=size))
+        if not self._fits(rest):
+            await rest.body.aclose()
+            raise UnusableError(f"a source sent {rest.positions} instead of the bytes from {self._position} on")
+        self._request.trace.note(What.RESUMED, rest.origin, rest.holder)
+        return rest
+
+    async def _reopen(self) -> Content:
+        try:
+            async with asyncio.timeout(REOPEN_S_MAX):
+                return await self._open_rest()
+        except SourceError as error:
+            raise NoSourceLeftError(f"no other source can continue: {error}") from error
+        except TimeoutError as error:
+            raise NoSourceLeftError(f"no other source answered within {REOPEN_S_MAX:g} s") from error
+
+    async def _reopen_patiently(self) -> Content:
+        """Retry while no source can be reached.
+
+        A refusal ends that, because only the runtime can log in again. So does a response without a body: the runtime
+        can then open a connection of its own, and may have a better route than the agent.
+        """
+        clock = asyncio.get_running_loop().time
+        until = clock() + REGISTRY_SILENCE_S
+        while True:
+            try:
+                return await self._reopen()
+            except NoSourceLeftError as error:
+                cause = error.__cause__
+                was_reached = isinstance(cause, NoBodyError) or not isinstance(cause, UnavailableError | TimeoutError)
+                if was_reached or clock() >= until:
+                    raise
+            await asyncio.sleep(CHECK_S)
+
+    def _start_checking(self) -> None:
+        current = self._current
+        if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
+            self._check_progress()
+
+    def _check_progress(self) -> None:
+        piece, (before, seconds) = self._piece, self._silence
+        position = self._position + (0 if piece is None else moved(piece))
+        stands = self._checking is not None and position == before and not isinstance(piece, bytes)
+        self._silence = (position, seconds + CHECK_S if stands else 0.0)
+        self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
+        if self._is_silent() and piece is None and self._current.origin == "upstream" and self._replacing is None:
+            self._replacing = asyncio.create_task(self._replace())
+
+    def _is_silent(self) -> bool:
+        position, seconds = self._silence
+        return position == self._position and seconds >= SILENCE_S
+
+    def _stop_checking(self) -> None:
+        if self._checking is not None:
+            self._checking.cancel()
+            self._checking = None
+
+    async def _replace(self) -> None:
+        """Look for another source beside a silent registry, then close the silent connection, which wakes the loop."""
+        log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
+        self._current.unshared()  # another node may reach the registry, and lead
+        try:
+            self._replacement = await self._reopen_patiently()
+        except UnavailableError as error:
+            self._no_replacement = str(error)
+        await self._current.body.aclose()
+
+    async def _cancel_search(self) -> None:
+        replacing, self._replacing = self._replacing, None
+        if replacing is not None:
+            replacing.cancel()
+            await asyncio.wait([replacing])
+
+    async def _stop_replacing(self) -> None:
+        """Stop looking for a replacement, and drop one that was found."""
+        await self._cancel_search()
+        unused, self._replacement = self._replacement, None
+        if unused is not None:
+            await unused.body.aclose()
+
+    def _note_origins(self) -> None:
+        """Wrong bytes may come from any source of the blob, and a source that resumes gains origins as it goes."""
+        content, current = self._content, self._current
+        if current.givers is not content.givers:
+            content.givers += [name for name in current.givers if name not in content.givers]
+            content.relays += [name for name in current.relays if name not in content.relays]

@@ -1,0 +1,27 @@
+"""Recognizes the requests with which `docker pull` looks for the signatures of an image's attestation.
+
+From 29.1, Docker's containerd store asks for the attestation's referrers, and without such a list for the tag
+`sha256-HEX`. A 404 for that tag means that there are none. Every other error fails the pull.
+
+Source: moby, daemon/containerd/image_pull.go (`referrersForPull`); containerd, core/remotes/docker/referrers.go.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Request
+
+REFERRERS_TAG: Final = "sha256-[0-9a-f]{64}"
+
+
+def is_docker(user_agent: str) -> bool:
+    """Whether a client is Docker Engine with the containerd store."""
+    return user_agent.startswith("docker/") and " containerd-client/" in user_agent
+
+
+def is_signature_lookup(request: Request) -> bool:
+    """Whether Docker asks for the tag that stands in for a list of referrers."""
+    return is_docker(request.user_agent) and re.fullmatch(REFERRERS_TAG, str(request.reference)) is not None

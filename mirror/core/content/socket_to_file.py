@@ -1,0 +1,209 @@
+"""Moves bytes from a connection into a file.
+
+Waking the event loop, a thread and each reader for every few packets would cost more than the bytes. So the kernel
+wakes the loop only when many bytes have arrived, or after a short time. A thread then moves them, and continues while
+they arrive fast. No thread waits for a slow source. `receive`, `splice` and `write_all` block, and are for threads.
+
+Bytes that are hashed pass through a buffer that fits into the CPU cache. All others are moved by splice(2), which saves
+one copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import socket
+import threading
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from mirror.core.ticks import to_tick
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+BATCH_BYTES: Final = 4 * 1024 * 1024
+"""The most that one call moves. At full speed, readers wait for this much."""
+BATCH_S: Final = 0.02
+"""The longest that one call takes, unless the disk is slow."""
+GATHER_BYTES: Final = 1024 * 1024
+GATHER_S: Final = 0.2
+"""A thread starts when so many bytes have arrived, or any after about this time. Each node delays a byte by that much,
+except at the start and end of a blob (`worth_waking`). At 50 Mbit/s, 0.03 s would cost three times the CPU."""
+GATHER_BYTES_MIN: Final = 64 * 1024
+PAUSE_S: Final = 0.001
+PAUSE_BYTES_MIN: Final = 128 * 1024
+"""A thread pauses for more bytes only if this much arrived during its last pause, which takes 1 Gbit/s."""
+FIRST_PAUSE_BYTES_MIN: Final = GATHER_BYTES // 2
+"""The first pause needs more, because those bytes had more time to arrive."""
+BUFFER_BYTES: Final = 256 * 1024
+PIPE_BYTES: Final = 1024 * 1024
+"""The size of the pipe that each call creates, which takes 3 us. With at most 32 threads, the pipes stay within half of
+the kernel's limit for one user (pipe(7), `pipe-user-pages-soft`)."""
+
+T = TypeVar("T")
+_local = threading.local()
+
+
+class NoRoomError(OSError):
+    """The file accepts no more bytes. It is unknown how much of the last write it has."""
+
+
+def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview], None]) -> int:
+    """Pass up to `wanted` bytes to `write`, in parts. Returns their number, and 0 at the end of the stream.
+
+    `write` is done with a part when it returns. Raises `BlockingIOError` when nothing came, another `OSError` when the
+    connection failed before anything came, and what `write` raises.
+    """
+    try:
+        buffer = _local.buffer
+    except AttributeError:
+        buffer = _local.buffer = memoryview(bytearray(BUFFER_BYTES))
+
+    def take(left: int) -> int:
+        size = connection.recv_into(buffer[:left])
+        if size:
+            write(buffer[:size])
+        return size
+
+    return _take_all(min(wanted, BATCH_BYTES), take)
+
+
+def splice(connection: socket.socket, wanted: int, file: int, position: int) -> int:
+    """As `receive`, but into a file descriptor from `position` on.
+
+    Raises `NoRoomError` when the file does not take it. Without a descriptor for a pipe the bytes are read and written.
+    """
+    try:
+        read_end, write_end = os.pipe2(os.O_CLOEXEC)
+    except OSError:
+
+        def write(part: memoryview) -> None:
+            nonlocal position
+            write_all(file, part, position)
+            position += len(part)
+
+        return receive(connection, wanted, write)
+    try:
+        with contextlib.suppress(PermissionError):  # the user's limit is reached: a small pipe serves as well
+            fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+        def take(left: int) -> int:
+            nonlocal position
+            size = held = os.splice(connection.fileno(), write_end, left)
+            while held:
+                try:
+                    moved = os.splice(read_end, file, held, offset_dst=position)
+                except OSError as error:
+                    raise NoRoomError(error.errno, error.strerror) from error
+                position, held = position + moved, held - moved
+            return size
+
+        return _take_all(min(wanted, BATCH_BYTES), take)
+    finally:
+        os.close(read_end)
+        os.close(write_end)
+
+
+async def readable(connection: socket.socket, wanted: int, silence_s: float, gather_s: float = GATHER_S) -> None:
+    """Wait until `wanted` bytes (or many) have come on a connection, or what comes within `gather_s`.
+
+    Raises `TimeoutError` when nothing comes for `silence_s`.
+    """
+    loop = asyncio.get_running_loop()
+    come = asyncio.Event()
+    with gathering(partial(wake_for, connection), wanted, gather_s):
+        loop.add_reader(connection.fileno(), come.set)
+        try:
+            async with asyncio.timeout(silence_s):
+                await come.wait()
+        except TimeoutError:
+            raise TimeoutError(f"it was silent for {silence_s:g} s") from None
+        finally:
+            loop.remove_reader(connection.fileno())
+
+
+@contextlib.contextmanager
+def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S) -> Iterator[None]:
+    """Within the block, `wake` (a `wake_for`) waits for `size` bytes, and after about `gather_s` for one."""
+    wake(size)
+    later = asyncio.get_running_loop().call_later(to_tick(gather_s), wake, 1)  # one wake-up for all connections
+    try:
+        yield
+    finally:
+        later.cancel()
+        wake(1)
+
+
+def worth_waking(came: int, left: int) -> int:
+    """How many bytes to wait for: fewer at both ends of a blob, so that a follower starts and ends soon after."""
+    return min(left, GATHER_BYTES, max(GATHER_BYTES_MIN, min(came, left) // 2))
+
+
+def wake_for(connection: socket.socket, size: int) -> None:
+    """The connection is readable from `size` bytes on, or at its end (SO_RCVLOWAT, socket(7))."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+
+def is_connected(connection: socket.socket) -> bool:
+    """Whether the kernel still has the connection."""
+    try:
+        connection.getpeername()
+    except OSError:
+        return False
+    return True
+
+
+async def finished(work: Coroutine[None, None, T]) -> T:
+    """Run `work` to its end, even if the caller is cancelled.
+
+    Otherwise a connection could be closed, and its descriptor reused, while a thread still uses it.
+    """
+    working = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(working)
+    except asyncio.CancelledError:
+        while not working.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([working])
+        raise
+
+
+def write_all(file: int, part: bytes | memoryview, position: int) -> None:
+    """Write all of it into a file (a descriptor) from `position` on. Raises `NoRoomError`."""
+    rest = memoryview(part)
+    try:
+        while rest:
+            size = os.pwrite(file, rest, position)
+            rest, position = rest[size:], position + size
+    except OSError as error:
+        raise NoRoomError(error.errno, error.strerror) from error
+
+
+def _take_all(wanted: int, take: Callable[[int], int]) -> int:
+    """Call `take` until no more bytes are ready. A failure after the first bytes is left to the next call."""
+    taken, worth_pause, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
+    while taken < wanted:
+        try:
+            size = take(wanted - taken)
+        except BlockingIOError:
+            if not taken:
+                raise
+            if taken < worth_pause or time.monotonic() >= ends_at:
+                break
+            worth_pause = taken + PAUSE_BYTES_MIN
+            time.sleep(PAUSE_S)
+            continue
+        except NoRoomError:
+            raise
+        except OSError:
+            if not taken:
+                raise
+            break
+        if not size:
+            break
+        taken += size
+    return taken

@@ -1,0 +1,341 @@
+"""One interface for content: the local store, the peers and the upstream registry answer the same two questions.
+
+- `resolve`: which object does a reference name? (a HEAD, answered by a `Descriptor`)
+- `open`: what are its bytes, or a range of them? (a GET, answered by a `Content`)
+
+Policy is a source made of other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. Only `mirror.pull.oci_api`
+knows the server side of HTTP.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import aclosing
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Protocol
+
+from mirror.core.content.chunks import FilePiece, moved, read_piece
+from mirror.core.content.trace import RequestTrace
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import ByteRange, Digest
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.gaps import Gaps
+    from mirror.core.oci import Descriptor, Kind, Reference, Repository
+
+
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
+class Request:
+    """What a client wants: an object of a repository by tag or digest, whole or in part.
+
+    | field | meaning |
+    |---|---|
+    | `authorization` | the client's header; it goes only to the repository's registry, and into no log |
+    | `left_out`, `slow` | the peers that broke off during this response, and those of them that were only slow |
+    | `missed` | the peers that were asked in vain; all copies of a request share the set |
+    | `all_or_nothing` | the client takes a whole image from the server that sends its manifest (podman) |
+    | `size` | the object's size by its manifest, if known |
+    | `hashes` | the caller hashes the bytes, so the source need not verify a small blob first |
+    | `past_mirrors` | ask the registry itself, and none of its mirrors |
+    | `protection` | the registries that the asking peer protects (`mirror.p2p.cluster.protection`) |
+    | `gaps` | the piece map of the caller's file: the caller accepts pieces in any order |
+    | `confirmed_public` | the registry serves it anonymously, so a job agent may fetch it with its own login |
+    | `slot_at` | a holder at which this node already has an upload slot for the object |
+    """
+
+    repository: Repository
+    kind: Kind
+    reference: Reference
+    range: ByteRange | None = None
+    accept: str = ""
+    authorization: str | None = field(default=None, repr=False)
+    left_out: frozenset[str] = frozenset()
+    slow: frozenset[str] = frozenset()
+    all_or_nothing: bool = False
+    size: int | None = None
+    hashes: bool = field(default=False, compare=False)
+    past_mirrors: bool = field(default=False, compare=False)
+    user_agent: str = field(default="", compare=False)
+    protection: str = field(default="", repr=False, compare=False)
+    missed: set[str] = field(default_factory=set, repr=False, compare=False)
+    gaps: Gaps | None = field(default=None, repr=False, compare=False)
+    slot_at: str = field(default="", repr=False, compare=False)
+    trace: RequestTrace = field(default_factory=RequestTrace, repr=False, compare=False)
+    confirmed_public: bool = field(default=False, repr=False, compare=False)
+
+    @property
+    def digest(self) -> Digest:
+        """The digest asked for; only for requests by digest."""
+        assert isinstance(self.reference, Digest), "a request by tag has no digest before it is resolved"
+        return self.reference
+
+    @property
+    def trail(self) -> RequestTrace:
+        """The trace, by its name in the first release."""
+        return self.trace
+
+    def by_digest(self, digest: Digest) -> Request:
+        """The same request for the digest that its tag resolved to."""
+        return replace(self, reference=digest)
+
+    def in_part(self, part: ByteRange | None) -> Request:
+        """The same request for another part of the object."""
+        return replace(self, range=part)
+
+    def behind_pieces(self) -> Request:
+        """The same request for the rest of a blob, without the pieces that have arrived since it was made."""
+        if self.gaps is None or self.gaps.come <= (self.range.first if self.range else 0):
+            return self
+        return self.in_part(ByteRange.starting_at(self.gaps.come))
+
+    def without(self, members: Iterable[str], slow: Iterable[str] = ()) -> Request:
+        """The same request, which avoids these members. Those in `slow` were only slow."""
+        return replace(self, left_out=self.left_out.union(members), slow=self.slow.union(slow))
+
+
+class Body(Protocol):
+    """The bytes of a content, to be read once; `aclose` ends it early and releases what it holds."""
+
+    def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes in order, in pieces; see `mirror.core.content.chunks` for what the consumer owes.
+
+        Raises `UnavailableError` when they end too early.
+        """
+        ...
+
+    async def aclose(self) -> None:
+        """Release descriptors and connections; may be called at any time, more than once."""
+        ...
+
+
+class Stream(Protocol):
+    """A body that comes on one connection from a peer."""
+
+    @property
+    def came(self) -> int:
+        """How many bytes have arrived, also while the consumer takes a piece."""
+        ...
+
+    def leave(self) -> None:
+        """End the response here, without blaming the peer."""
+        ...
+
+    def leave_if_slow(self) -> None:
+        """Another source could continue, so from now on end with `TooSlowError` if the peer's rate is too low."""
+        ...
+
+
+@dataclass(slots=True)
+class Content:
+    """An open object: its descriptor, the positions that the body covers, and where the bytes come from.
+
+    | field | meaning |
+    |---|---|
+    | `positions` | None if the source did not report the size; the body is then the whole object |
+    | `origin` | `store`, `peer` or `upstream`; for a peer, `holder` is its name and `zone` its zone |
+    | `source` | the label in metrics: the origin, `in_flight` (a shared transfer) or `peer_in_flight` (a peer's) |
+    | `givers`, `relays` | the origins of the bytes, and the peers that passed them on; both grow on a resume |
+    | `lineage` | the peers that the bytes pass through now, nearest first |
+    | `unshared` | to be called when other nodes cannot follow this response; it releases the leases |
+    | `only_reader` | the holder serves the blob to no other node, so no follower is expected |
+    | `stream` | the connection to the peer, if the body starts with one |
+    | `successor` | given the position reached, returns a better source for the rest, or None |
+    | `resumes` | the body is a resume loop already (`mirror.core.content.resuming`) |
+    """
+
+    descriptor: Descriptor
+    positions: range | None
+    body: Body
+    origin: str
+    holder: str = ""
+    givers: list[str] = field(default_factory=list)
+    zone: str = ""
+    source: str = ""
+    lineage: tuple[str, ...] = ()
+    relays: list[str] = field(default_factory=list)
+    judge: object = None  # ignored; programs written for earlier releases pass it
+    unshared: Callable[[], None] = lambda: None
+    only_reader: bool = False
+    stream: Stream | None = None
+    successor: Callable[[int], Awaitable[Content | None]] | None = None
+    resumes: bool = False
+
+    def __post_init__(self) -> None:
+        self.source = self.source or self.origin
+        if not self.givers:
+            self.givers = [self.holder or self.origin]
+
+    @property
+    def partial(self) -> bool:
+        """Whether this is less than the whole object."""
+        return self.positions is not None and len(self.positions) != self.descriptor.size
+
+
+class Source(Protocol):
+    """Where content comes from."""
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Say which object is meant. Raises `SourceError`."""
+        ...
+
+    async def open(self, request: Request) -> Content:
+        """Open an object or the part of it that `request.range` names. Raises `SourceError`.
+
+        This returns when the first bytes have arrived, so until then the caller can still choose another source. The
+        positions are empty when the range lies outside the object (416). With `request.gaps` they may start behind
+        the pieces that have arrived meanwhile.
+        """
+        ...
+
+
+@dataclass(slots=True)
+class FileBody:
+    """A part of a file. Owns the descriptor: an object deleted meanwhile is still read to its end."""
+
+    descriptor: int
+    positions: range
+    broke_off: Callable[[], None] = lambda: None
+    """Called when the file cannot be read to its end."""
+    closed: bool = False
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The whole part as one piece."""
+        piece = FilePiece(self.descriptor, self.positions.start, len(self.positions))
+        if piece.length:
+            yield piece
+        if piece.sent < piece.length:
+            self.broke_off()
+            raise UnavailableError(f"the file cannot be read to its end: {piece.failure}")
+
+    def close(self) -> None:
+        """Close the file."""
+        if not self.closed:
+            self.closed = True
+            os.close(self.descriptor)
+
+    async def aclose(self) -> None:
+        """Close the file."""
+        self.close()
+
+
+@dataclass(slots=True)
+class MemoryBody:
+    """Bytes already in memory: small objects that were verified before their first byte goes out."""
+
+    data: bytes
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """All bytes at once."""
+        yield self.data
+
+    async def aclose(self) -> None:
+        """Nothing to release."""
+
+
+def part_in_memory(data: bytes, request: Request) -> tuple[range, MemoryBody]:
+    """The positions and the bytes that a request wants of an object in memory."""
+    positions = request.range.resolve(len(data)) if request.range else range(len(data))
+    return positions, MemoryBody(data[positions.start : positions.stop])
+
+
+class ObservedBody:
+    """The bytes of another body, unchanged, and how many of them the consumer took."""
+
+    def __init__(self, body: Body) -> None:
+        self._body = body
+        self._before = 0
+        self._piece: Piece = b""
+
+    @property
+    def taken(self) -> int:
+        """How many bytes the consumer has, also while it takes a piece."""
+        return self._before + (0 if isinstance(self._piece, bytes) else self._piece.sent)
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes, unchanged."""
+        try:
+            async with aclosing(self._body.pieces()) as pieces:
+                async for piece in pieces:
+                    self._piece = piece
+                    yield piece
+                    self._piece = b""
+                    self._before += moved(piece)
+                    self.took(moved(piece))
+        except UnavailableError as error:
+            self.broke_off(error)
+            raise
+
+    def took(self, size: int) -> None:
+        """The consumer took so many more bytes."""
+
+    def broke_off(self, error: UnavailableError) -> None:
+        """The source ended too early; may raise another error in place of this one."""
+
+    async def aclose(self) -> None:
+        """Release the source."""
+        await self._body.aclose()
+
+
+class FirstOf:
+    """The first of several sources that has the object.
+
+    A source that lacks it or fails is passed over. When none is left the reason is the strongest one met: a
+    source that did not answer may have had the object (503), and only when all answered it is not found (404).
+    """
+
+    def __init__(self, sources: Sequence[Source]) -> None:
+        self._sources = tuple(sources)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Resolve at the first source that can."""
+        failure: UnavailableError | None = None
+        for source in self._sources:
+            try:
+                return await source.resolve(request)
+            except NotFoundError:
+                continue
+            except UnavailableError as error:
+                failure = error
+        raise failure or NotFoundError(f"no source has {request.reference}")
+
+    async def open(self, request: Request) -> Content:
+        """Open at the first source that can."""
+        failure: UnavailableError | None = None
+        for source in self._sources:
+            try:
+                return await source.open(request)
+            except NotFoundError:
+                continue
+            except UnavailableError as error:
+                failure = error
+        raise failure or NotFoundError(f"no source has {request.reference}")
+
+
+async def read_all(body: Body, bytes_max: int) -> bytes:
+    """Read a small body whole, and close it; more than `bytes_max` is an `UnavailableError`."""
+    if isinstance(body, MemoryBody) and len(body.data) <= bytes_max:
+        return body.data
+    parts: list[bytes] = []
+    size = 0
+    try:
+        async with aclosing(read_chunks(body)) as chunks:
+            async for chunk in chunks:
+                size += len(chunk)
+                if size > bytes_max:
+                    raise UnavailableError(f"more than {bytes_max} bytes came")
+                parts.append(chunk)
+    finally:
+        await body.aclose()
+    return b"".join(parts)
+
+
+async def read_chunks(body: Body) -> AsyncGenerator[bytes, None]:
+    """The pieces of a body as chunks of bytes; closing the body is left to the caller. Raises as `Body.pieces` does."""
+    async with aclosing(body.pieces()) as pieces:
+        async for piece in pieces:
+            async with aclosing(read_piece(piece)) as chunks:
+                async for chunk in chunks:
+                    yield chunk

@@ -1,0 +1,168 @@
+"""Verifies small objects from a peer or a registry before their first byte goes to the runtime.
+
+A corrupt source is then simply replaced by another one. An object above `VERIFY_FIRST_BYTES_MAX` streams, and the
+runtime verifies it when it commits. A blob of unknown size is read up to that limit, for at most `SIZED_S`, in case it
+turns out to be small.
+
+A transfer hashes a small blob itself while it arrives (`Request.hashes`). Otherwise each node of a chain would get the
+blob only after the previous node had all of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.source import part_in_memory, read_all, read_chunks
+from mirror.core.errors import CorruptError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, Kind, is_manifest_type, manifest_media_type
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.source import Body, Content, Request
+    from mirror.core.oci import Digest
+
+VERIFY_FIRST_BYTES_MAX: Final = 8 * 1000 * 1000
+"""Raising it holds more back (memory per request, and time to the first byte) and verifies more."""
+IN_MEMORY_BYTES_MAX: Final = 256 * 1024
+"""A blob up to this size goes through no file. Nodes pass it on only when they have all of it."""
+SIZED_S: Final = 5.0
+"""How long a blob that may be small is read before it streams. A higher value verifies more slow blobs, and uses more
+of the time that a client waits for a response (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
+
+
+def hashed_on_its_way(request: Request, size: int | None) -> bool:
+    """Whether a transfer verifies the object before a runtime gets it. The smallest are verified in memory instead."""
+    return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
+
+
+async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:
+    """Open by digest through `open_`; small objects come back verified, in memory, unless the caller hashes them.
+
+    Raises `CorruptError` for wrong bytes, `UnavailableError` for a manifest above the size limit.
+    """
+    content = await open_(request)
+    limit = MANIFEST_BYTES_MAX if request.kind is Kind.MANIFEST else VERIFY_FIRST_BYTES_MAX
+    size = content.descriptor.size
+    too_large = size is not None and size > limit
+    beyond_the_end = content.positions == range(0) and size != 0  # 416; no bytes at all are verified as others are
+    if beyond_the_end or (request.kind is Kind.BLOB and too_large):
+        return content
+    if request.hashes and hashed_on_its_way(request, size):
+        return content
+    if too_large:
+        await content.body.aclose()
+        raise UnavailableError(f"a manifest of {size} bytes is above the limit of {limit}")
+    if content.positions is not None and len(content.positions) != size:
+        await content.body.aclose()
+        content = await open_(request.in_part(None))
+    if request.kind is Kind.BLOB:
+        return await _read_for_a_while(content, request, limit)
+    return _verified(content, request, await read_all(content.body, limit))
+
+
+async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
+    """Verify a blob that is small or of unknown size, if it ends soon.
+
+    Otherwise it streams, so that its bytes are not lost when the client times out. A blob that is known to be small is
+    still hashed then, and ends early if it is wrong.
+    """
+    clock = asyncio.get_running_loop().time
+    until = clock() + SIZED_S
+    size = content.descriptor.size
+    positions = request.range.resolve(size) if request.range and size is not None else content.positions
+    begun = bytearray()
+    chunks = read_chunks(content.body)
+    try:
+        async for chunk in chunks:
+            begun += chunk
+            if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
+                rest = _BegunBody(begun, chunks, content.body)
+                body = rest if positions is None else _HashedBody(rest, request.digest, positions)
+                return replace(content, positions=positions, body=body)
+    except BaseException:
+        await chunks.aclose()
+        await content.body.aclose()
+        raise
+    await content.body.aclose()
+    return _verified(content, request, bytes(begun))
+
+
+def _verified(content: Content, request: Request, data: bytes) -> Content:
+    if not request.digest.matches(data):
+        raise CorruptError(f"{len(data)} bytes from {content.holder or content.origin} are not {request.digest}")
+    positions, body = part_in_memory(data, request)
+    media_type = content.descriptor.media_type
+    if request.kind is Kind.MANIFEST:
+        media_type = read_manifest_type(media_type, data) or media_type
+    return replace(
+        content,
+        descriptor=replace(content.descriptor, media_type=media_type, size=len(data)),
+        positions=positions,
+        body=body,
+    )
+
+
+def read_manifest_type(said: str, data: bytes) -> str | None:
+    """The media type that a server `said`, or else the manifest's own. None if the data is no manifest."""
+    own = manifest_media_type(data)
+    return said if is_manifest_type(said) and data.lstrip().startswith(b"{") else own
+
+
+class _BegunBody:
+    """The bytes that were already read from a body, and then its rest."""
+
+    def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes, None], body: Body) -> None:
+        self._begun = begun
+        self._rest = rest
+        self._is_read = False
+        self._body = body
+
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
+        """The bytes in order."""
+        begun, self._begun = bytes(self._begun), bytearray()
+        self._is_read = True
+        async with aclosing(self._rest) as rest:
+            yield begun
+            async for chunk in rest:
+                yield chunk
+
+    async def aclose(self) -> None:
+        """Release the source."""
+        await self._body.aclose()
+        if not self._is_read:  # otherwise `pieces` closes it, and may be waiting for it right now
+            await self._rest.aclose()
+
+
+class _HashedBody:
+    """Some positions of a whole body. The last chunk is held back until the body is known to be right."""
+
+    def __init__(self, body: _BegunBody, digest: Digest, positions: range) -> None:
+        self._body = body
+        self._digest = digest
+        self._positions = positions
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The bytes in order. Raises `CorruptError` in place of the last ones."""
+        hasher, position, held = self._digest.hasher(), 0, b""
+        start, stop = self._positions.start, self._positions.stop
+        async with aclosing(self._body.pieces()) as chunks:
+            async for chunk in chunks:
+                hasher.update(chunk)
+                part = chunk[max(0, start - position) : max(0, stop - position)]
+                position += len(chunk)
+                if part:
+                    if held:
+                        yield held
+                    held = part
+        if hasher.hexdigest() != self._digest.hex:
+            raise CorruptError(f"{position} bytes are not {self._digest}")
+        yield held
+
+    async def aclose(self) -> None:
+        """Release the source."""
+        await self._body.aclose()

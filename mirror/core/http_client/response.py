@@ -1,0 +1,219 @@
+"""Sends a request and reads its response, from a registry or from a peer."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final, cast
+
+from mirror.compat import released
+from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.http_response import read_head, reason
+from mirror.core.content.socket_to_file import gathering, wake_for, worth_waking
+from mirror.core.content.source import Content
+from mirror.core.content.throughput import received_on, unread_on
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
+from mirror.core.errors import NoBodyError, UnavailableError
+from mirror.core.http_client.messages import ResponseParser
+from mirror.core.oci import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.source import Request
+    from mirror.core.http_client.connection import Connection
+    from mirror.core.http_client.pool import Pool
+    from mirror.core.oci import ByteRange
+
+GATHER_BYTES: Final = 512 * 1024
+"""A body is read when so much has arrived, less at both ends, or after `mirror.core.content.socket_to_file.GATHER_S`: a
+wake-up costs more than its bytes. More would take up the TCP window, which a distant registry needs."""
+PARTIAL_RECORD_BYTES: Final = 20 * 1024
+"""So many of the missing bytes may have left the socket already, in an incomplete TLS record."""
+
+
+async def exchange(pool: Pool, connection: Connection, request: bytes, head_bytes_max: int) -> Response:
+    """Send a request and wait for the head of its response, without a time limit. Raises `OSError`."""
+    head, ahead = await request_head(connection, request, head_bytes_max)
+    return Response(pool, connection, head, head.length, ahead)
+
+
+async def request_head(connection: Connection, request: bytes, head_bytes_max: int) -> tuple[ResponseParser, bytes]:
+    """The same, but returns only the head and the body bytes that arrived with it."""
+    head, ahead = ResponseParser(head_bytes_max, has_body=not request.startswith((b"HEAD ", b"CONNECT "))), b""
+    await connection.send(request)
+    while not head.status:
+        head.check()
+        ahead = head.parse(await connection.receive())
+    return head, ahead
+
+
+class Response:
+    """A response whose head has arrived, and its body (a `mirror.core.content.source.Body`). The caller closes it.
+
+    `length` is None for a body that is chunked or ends with the connection. `ahead` is what arrived with the head.
+    """
+
+    _init_released = released.Method("peer_connection.init_response")
+
+    def __init__(
+        self, client: Pool, connection: Connection, head: ResponseParser, length: int | None, ahead: bytes
+    ) -> None:
+        if not isinstance(head, ResponseParser):  # `PeerResponse`, called as in earlier releases
+            self._init_released(client, connection, head, length, ahead)  # type: ignore[unreachable]
+            return
+        self.status, self.headers, self.length = head.status, head.headers, length
+        self.parser = head
+        self.silence_s: float | None = None
+        """How long the server may pause within the body."""
+        self.splices = False
+        """Whether `pieces` leaves a plain body in the socket. This needs a `length` and a `silence_s`."""
+        self.other_origin = ""
+        """The server that sent it, if a redirect led away from the one that was asked."""
+        self.target = ""
+        """The path and query of the URL that sent it, which may hold a signature."""
+        self.repeat: Callable[[ByteRange | None], Awaitable[Response]] | None = None
+        """Requests a range, or all, from the URL that sent this response (`mirror.upstream.client`)."""
+        self._pool = client
+        self._connection = connection
+        self._buffered = ahead
+        self._skip, self._wanted = 0, length
+        self._is_open = True
+        received = None if head.is_complete else received_on(connection.socket)
+        self._body_begins_at = None if received is None else received - len(ahead)
+
+    @property
+    def came(self) -> int:
+        """About how many bytes of the body have reached this machine, read or not; `length` if that is unknown."""
+        received = None if self.parser.is_complete else received_on(self._connection.socket)
+        if received is None or self._body_begins_at is None:
+            return self.length or 0
+        return received - self._body_begins_at
+
+    @property
+    def unread(self) -> int:
+        """How many bytes wait in the socket."""
+        return 0 if self.over else unread_on(self._connection.socket)
+
+    @property
+    def over(self) -> bool:
+        """Whether nothing more will arrive."""
+        return self.parser.is_complete or not self._is_open
+
+    async def wait_for_body(self, size: int = GATHER_BYTES, silence_s: float | None = None) -> None:
+        """Wait until some of the body is buffered, about `size` bytes at most, or it has ended. Raises `OSError`."""
+        while not (self._buffered or self.parser.is_complete):
+            self.parser.check()
+            async with asyncio.timeout(silence_s or self.silence_s):
+                data = await self._connection.receive(size)
+            self._buffered = self.parser.parse(data)
+
+    async def read(self, silence_s: float | None = None) -> bytes:
+        """The next bytes of the body; b"" at its end. Raises `OSError` after the last byte that arrived."""
+        await self.wait_for_body(silence_s=silence_s)
+        return self.at_hand()
+
+    def at_hand(self) -> bytes:
+        """Take the buffered bytes of the body, if any."""
+        chunk, self._buffered = self._buffered, b""
+        return chunk
+
+    async def read_whole(self, bytes_max: int) -> bytes:
+        """The rest of the body. Raises `OSError`, and ValueError when it is too large."""
+        data = bytearray()
+        while chunk := await self.read():
+            data += chunk
+            if len(data) > bytes_max:
+                raise ValueError(f"an answer of more than {bytes_max} bytes")
+        return bytes(data)
+
+    async def open(self, request: Request, origin: str, silence_s: float) -> Content:
+        """The content in a response to a GET by digest, once its first bytes are here. Closing it closes the response.
+
+        From then on a large body may pause for `silence_s`. Raises `UnavailableError`, and then the response is closed.
+        """
+        try:
+            descriptor, positions, self._skip = read_head(request, self)
+            self._wanted = None if positions is None else len(positions)
+            if self._wanted != 0:
+                await self.wait_for_body()
+        except BaseException as error:
+            self.close()
+            if isinstance(error, OSError):
+                raise NoBodyError(f"reading the body: {reason(error)}") from error
+            raise
+        # The runtime gets no status line before a small object is complete, so it would not wait any longer.
+        if request.kind is Kind.BLOB and (descriptor.size or inf) > IN_MEMORY_BYTES_MAX:
+            self.silence_s = silence_s
+        return Content(descriptor, positions, self, origin)
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """The body, or the range of it that `open` selected. Raises `UnavailableError` when the server breaks off."""
+        left = self._wanted
+        while left != 0:
+            if left and self.splices and self._connection.is_plain and not self._buffered:
+                assert self.silence_s is not None
+                piece = SocketPiece(self._connection.socket, left, self.silence_s)
+                yield piece
+                self.parser.advance(piece.sent)
+                if piece.sent < left:
+                    raise UnavailableError(f"the body broke off: {piece.failure}")
+                break
+            if not (chunk := await self._read_gathered(left)):
+                if left:
+                    raise UnavailableError(f"the body ended {left} bytes early")
+                break
+            skipped = min(self._skip, len(chunk))
+            self._skip -= skipped
+            chunk = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
+            left = None if left is None else left - len(chunk)
+            yield chunk  # empty while bytes are skipped: the resume loop sees that the server is not silent
+        if not self.over:
+            with suppress(OSError):  # the mark that ends a chunked body lets the connection be reused
+                if data := self._connection.poll():
+                    self.parser.parse(data)
+        self.close()
+
+    def chunks(self) -> AsyncGenerator[bytes, None]:
+        """The `pieces` of a response that does not splice."""
+        assert not self.splices
+        return cast("AsyncGenerator[bytes, None]", self.pieces())
+
+    async def _read_gathered(self, left: int | None) -> bytes:
+        """The next bytes, many at a time. A body of unknown length is not gathered: its end would be seen late."""
+        size = worth_waking(self._wanted - left, left - PARTIAL_RECORD_BYTES) if self._wanted and left else 0
+        try:
+            if size <= 0 or self._buffered:
+                return await self.read()
+            with gathering(self.wake_for, min(size, GATHER_BYTES)):
+                return await self.read()
+        except TimeoutError as error:
+            raise UnavailableError(f"the body broke off: it was silent for {self.silence_s or 0:g} s") from error
+        except OSError as error:
+            raise UnavailableError(f"the body broke off: {reason(error)}") from error
+
+    def wake_for(self, size: int) -> None:
+        """Let the next read wait until `size` bytes have arrived."""
+        if self._is_open and self._connection.is_open:
+            wake_for(self._connection.socket, size)
+
+    def cut(self) -> None:
+        """Make the body break off for its reader."""
+        if not self.over:  # else the connection may serve another request by now
+            self._connection.cut()
+
+    def close(self) -> None:
+        """Return the connection to the pool if the whole response has arrived, else close it."""
+        if self._is_open:
+            self._is_open = False
+            self.parser.release()
+            if self.parser.is_complete and self.parser.keeps_connection:
+                self._pool.keep(self._connection)
+            else:
+                self._connection.close()
+
+    async def aclose(self) -> None:
+        """The same as `close`."""
+        self.close()

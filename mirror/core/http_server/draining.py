@@ -1,0 +1,91 @@
+"""Keeps the client port of a stopping agent open for pulls that use parallel ranges.
+
+With `concurrent_layer_fetch_buffer`, containerd requests each part of a layer as `Range: bytes=N-` on a new connection,
+and hangs up when it has that part. It falls back to the registry only for the first part. A port that closed at once
+would therefore fail these pulls. All other pulls get 503 meanwhile, and fall back as they do from a closed port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from starlette.datastructures import Headers
+from starlette.responses import Response
+
+from mirror.core.errors import Code, error_body
+from mirror.core.oci import ByteRange
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+NEXT_RANGE_S: Final = 10.0
+"""How long the next range of a layer may take to be requested: containerd's layers take turns."""
+LAST_RANGES_S: Final = 1.0
+"""The same after a response has reached the layer's end. Its last bytes may only have reached the socket's buffer."""
+CHECK_S: Final = 0.1
+LAYERS_MAX: Final = 1024
+
+
+class RangedPulls:
+    """ASGI middleware that knows which layers are being pulled in ranges."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+        self._layers: dict[str, _Layer] = {}  # by path, least recently requested first
+        self._is_draining = False
+
+    async def drain(self) -> None:
+        """Refuse new pulls from now on, and return when no further range is expected."""
+        self._is_draining = True
+        while any(layer.is_running for layer in self._layers.values()):  # noqa: ASYNC110 - layers also expire
+            await asyncio.sleep(CHECK_S)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request on, unless it starts a download while the agent stops."""
+        path, offset = scope["path"], _read_offset(scope)
+        if self._is_draining and path.startswith("/v2/") and not (offset and path in self._layers):
+            body = error_body(Code.UNAVAILABLE, "the agent is stopping")
+            await Response(body, Code.UNAVAILABLE.status, media_type="application/json")(scope, receive, send)
+        elif offset is None:
+            await self._app(scope, receive, send)
+        else:
+            await self._serve_range(scope, receive, send, is_first=offset == 0)
+
+    async def _serve_range(self, scope: Scope, receive: Receive, send: Send, *, is_first: bool) -> None:
+        layer = self._layers[scope["path"]] = self._layers.pop(scope["path"], _Layer())
+        if len(self._layers) > LAYERS_MAX:
+            del self._layers[next(iter(self._layers))]
+        if is_first:
+            layer.wait_s = NEXT_RANGE_S
+
+        async def observe(message: Message) -> None:
+            await send(message)
+            if message["type"] == "http.response.body" and not message.get("more_body"):
+                layer.wait_s = LAST_RANGES_S
+
+        layer.responses += 1
+        try:
+            await self._app(scope, receive, observe)
+        finally:
+            layer.responses -= 1
+            layer.answered_at = time.monotonic()
+
+
+@dataclass(slots=True)
+class _Layer:
+    responses: int = 0
+    answered_at: float = 0.0
+    wait_s: float = NEXT_RANGE_S
+
+    @property
+    def is_running(self) -> bool:
+        return self.responses > 0 or time.monotonic() < self.answered_at + self.wait_s
+
+
+def _read_offset(scope: Scope) -> int | None:
+    """N, if the request is for `bytes=N-` of a blob."""
+    part = ByteRange.parse(Headers(scope=scope).get("range")) if "/blobs/" in scope["path"] else None
+    return part.first if part and part.last is None and part.suffix is None else None

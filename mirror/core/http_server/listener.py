@@ -1,0 +1,162 @@
+"""One listening socket and the app behind it, under uvicorn, as a part of a larger process.
+
+uvicorn's own signal handling is left out (the process has several servers and other things to end in order), and the
+socket is bound here, so that an address in use is a clear error and the watchdog can close it from its thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import ssl
+import time
+from email.utils import formatdate
+from functools import partial
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Any, Final
+
+from uvicorn.config import Config
+from uvicorn.server import Server, ServerState
+
+from mirror.core.http_server.draining import RangedPulls
+from mirror.core.http_server.request_limits import LimitedProtocol
+from mirror.core.http_server.zero_copy import MISMATCH, ZeroCopy
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from starlette.types import ASGIApp
+
+    from mirror.core.http_server.request_limits import RefusalObserver
+
+log = logging.getLogger("mirror.http_server")
+
+BACKLOG: Final = 1024
+KEEP_ALIVE_S: Final = 75
+"""Longer than a runtime pauses between the objects of one pull."""
+
+
+class ListenError(Exception):
+    """A port cannot be listened on; says which and what to do."""
+
+
+class HttpServer:
+    """Serves `app` on `address`:`port` from `bind` until `stop`; the observer is told of requests over the limits.
+
+    With `drains`, the port stays open after `stop` for pulls in parallel ranges (`mirror.core.http_server.draining`).
+    `at_hand` is ignored; earlier releases pass it.
+    """
+
+    def __init__(
+        self,
+        app: ASGIApp,
+        address: str,
+        port: int,
+        grace_s: float,
+        *,
+        observer: RefusalObserver | None = None,
+        tls: ssl.SSLContext | None = None,
+        at_hand: object = None,
+        drains: bool = False,
+    ) -> None:
+        self.address = address
+        self.port = port
+        self.socket: socket.socket | None = None
+        self._zero_copy = ZeroCopy(observer)
+        protocol: Any = self._zero_copy.protocol  # uvicorn calls what it declares to be a class
+        if MISMATCH:
+            log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)
+            protocol = partial(LimitedProtocol, observer)
+        pulls = RangedPulls(app) if drains else None
+        config = Config(
+            pulls or app,
+            http=protocol,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            server_header=False,
+            proxy_headers=False,
+            backlog=BACKLOG,
+            timeout_keep_alive=KEEP_ALIVE_S,
+            timeout_graceful_shutdown=max(1, round(grace_s)),
+        )
+        if tls is not None:
+            config.load()
+            config.ssl = tls
+        self._server = _Server(config, pulls)
+
+    def bind(self) -> socket.socket:
+        """Take the port, and accept connections from now on. Raises `ListenError`."""
+        family = socket.AF_INET6 if ip_address(self.address).version == 6 else socket.AF_INET
+        # With the protocol named: only then asyncio sets TCP_NODELAY, without which each answer waits 40 ms.
+        listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        try:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if self.address == "::":  # for IPv4 as well, whatever the machine's default is
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            listener.bind((self.address, self.port))
+            listener.listen(BACKLOG)
+        except OSError as error:
+            listener.close()
+            raise ListenError(
+                f"cannot listen on {self.address} port {self.port}: {error.strerror}; "
+                "is another agent running, or is the address not this machine's?"
+            ) from error
+        self.socket = listener
+        return listener
+
+    async def serve(self) -> None:
+        """Answer until `stop`, then let running answers end within the grace period."""
+        assert self.socket is not None, "bind comes before serve"
+        try:
+            await self._server.serve(sockets=[self.socket])
+        finally:
+            self._zero_copy.close()
+
+    def stop(self, grace_s: float | None = None) -> None:
+        """Accept no more; `serve` returns when the running answers have ended. `grace_s` replaces the grace period."""
+        if grace_s is not None:
+            self._server.config.timeout_graceful_shutdown = max(1, round(grace_s))
+        self._server.stop()
+
+
+class _Server(Server):
+    """Without uvicorn's tick, which looks ten times a second whether it is to stop, and once what date it is."""
+
+    def __init__(self, config: Config, pulls: RangedPulls | None) -> None:
+        super().__init__(config)
+        self._pulls = pulls
+        self.server_state = _State()
+        self._stopped = asyncio.Event()
+
+    def stop(self) -> None:
+        self.should_exit = True
+        self._stopped.set()
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        yield
+
+    async def main_loop(self) -> None:
+        await self._stopped.wait()
+        if self._pulls is not None and (grace_s := self.config.timeout_graceful_shutdown):
+            deadline = time.monotonic() + grace_s
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._pulls.drain(), grace_s)
+            self.config.timeout_graceful_shutdown = max(0, round(deadline - time.monotonic()))
+
+
+class _State(ServerState):
+    """What the connections of a server share. Without the tick, each response computes its own date."""
+
+    @property
+    def default_headers(self) -> list[tuple[bytes, bytes]]:
+        """The headers of every response."""
+        return [(b"date", formatdate(time.time(), usegmt=True).encode())]
+
+    @default_headers.setter
+    def default_headers(self, _: list[tuple[bytes, bytes]]) -> None:
+        """Nothing: uvicorn begins with none."""

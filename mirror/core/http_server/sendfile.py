@@ -1,0 +1,321 @@
+"""Sends a file or a socket to a client with sendfile(2) or splice(2), so the bytes never enter this process.
+
+A sender hands the kernel what it accepts and then waits on the event loop, so a slow client costs no thread. It uses a
+duplicate of the connection's descriptor, because event loops refuse to watch the one that a transport uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import math
+import os
+import socket
+import time
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.chunks import NOT_KEPT
+from mirror.core.content.socket_to_file import GATHER_S, is_connected, wake_for, worth_waking
+from mirror.core.http_server.asgi_extensions import ClientGoneError
+from mirror.core.threads import NoThreadError, begin_in_thread
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from concurrent.futures import Executor
+
+    from mirror.core.content.chunks import FilePiece, SocketPiece
+
+WINDOW_BYTES: Final = 4 * 1024 * 1024
+"""The most that is sent in one turn of the event loop (0.3 to 0.6 ms). More delays other requests. Half of it costs a
+tenth more CPU per byte, because each window pushes the interpreter out of the processor's cache."""
+STALL_S: Final = 60.0
+"""How long a client may read nothing. Runtimes pause for seconds while they unpack."""
+DISK_S: Final = 10.0
+"""How long a disk may take to read one window before another source is tried."""
+UNSENT_BYTES_MAX: Final = 512 * 1024
+"""How much the kernel queues for a connection. Clients that fetch parallel ranges request "from here to the end" and
+hang up when they have their part, so a full queue (tcp_wmem, 4 MiB) would cross the network for nothing."""
+UNSENT_SHARE: Final = 16
+"""The queue grows to this share of what the client has read: fewer wake-ups save a third of the CPU."""
+PIPES_MAX: Final = 256
+PIPE_BYTES: Final = 256 * 1024
+LARGE_PIPE_BYTES: Final = 1024 * 1024
+LARGE_PIPES_MAX: Final = 4
+"""A large pipe saves a quarter of a relay's CPU, but all pipes of a user share 64 MiB (fs.pipe-user-pages-soft)."""
+
+_FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
+_TCP_NOTSENT_LOWAT: Final = 25  # Linux 3.12; a Python that was built against older headers lacks the name
+
+
+class Sender:
+    """Sends one piece to a client, and counts the bytes in `sent`.
+
+    Both methods raise `ClientGoneError` if the client left or stalled, and another `OSError` if the source failed.
+    """
+
+    def __init__(self, client: socket.socket) -> None:
+        self._client = client
+        self._waiter = _Waiter()
+        self._is_aborted = False
+        self._waited_at = 0  # `sent` when the event loop last had a turn
+        self._limit_unsent(UNSENT_BYTES_MAX)
+        self.sent = 0
+        self.source_s = 0.0
+        """The time spent waiting for the file or socket."""
+
+    def abort(self) -> None:
+        """Stop waiting: the client's connection was closed."""
+        self._is_aborted = True
+        self._waiter.wake()
+
+    def close(self) -> None:
+        """Stop watching the client and the source. Call this before either is closed."""
+        self._waiter.close()
+
+    async def send_file(self, piece: FilePiece, disk: Executor) -> None:
+        """Send window by window. From the first window that is not in the page cache, a thread reads one ahead."""
+        file, stop = piece.descriptor, piece.start + piece.length
+        cached_to, reading = piece.start, None
+        while (position := piece.start + self.sent) < stop:
+            if cached_to < min(position + WINDOW_BYTES, stop):
+                start, cached_to = cached_to, min(cached_to + WINDOW_BYTES, stop)
+                if reading or not _is_cached(file, start, cached_to):  # further probes would disturb the read-ahead
+                    reading = reading or _start_reading(disk, file, start, cached_to)
+                    await self._wait_for_disk(reading)
+                    if cached_to < stop:
+                        reading = _start_reading(disk, file, cached_to, min(cached_to + WINDOW_BYTES, stop))
+            self._send_part(piece, position, min(cached_to - position, WINDOW_BYTES))
+            if self.sent < piece.length:
+                await self._wait_for_client()
+
+    async def send_socket(self, piece: SocketPiece, pipe: tuple[int, int]) -> None:
+        """Splice through an empty pipe. Reads exactly the piece's length, so that the socket can be reused."""
+        read_end, write_end = pipe
+        while self.sent < piece.length:
+            filled_to = self.sent + await self._fill_pipe(piece, write_end)
+            flags = _FLAGS | (os.SPLICE_F_MORE if filled_to < piece.length else 0)
+            while self.sent < filled_to:
+                try:
+                    self._count(os.splice(read_end, self._client.fileno(), filled_to - self.sent, flags=flags))
+                except BlockingIOError:
+                    await self._wait_for_client()
+                except OSError as error:
+                    raise ClientGoneError(str(error), self.sent) from None
+            if self.sent - self._waited_at >= WINDOW_BYTES:
+                self._waited_at = self.sent
+                await asyncio.sleep(0)
+
+    def _send_part(self, piece: FilePiece, position: int, size: int) -> None:
+        if not piece.is_kept():
+            raise OSError(NOT_KEPT)
+        try:
+            size = os.sendfile(self._client.fileno(), piece.descriptor, position, size)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            # ETIMEDOUT and EHOSTUNREACH can come from the connection, or from a network filesystem.
+            if isinstance(error, ConnectionError) or not is_connected(self._client):
+                raise ClientGoneError(str(error), self.sent) from None
+            raise
+        if not size:
+            raise OSError(f"the file ended {piece.length - self.sent} bytes early")
+        self._count(size)
+
+    async def _fill_pipe(self, piece: SocketPiece, write_end: int) -> int:
+        """Move what the source has into the pipe, at least one byte.
+
+        On a slow link a wake-up costs more than its bytes, so the first wait is for many bytes, up to `GATHER_S`.
+        """
+        left = piece.length - self.sent
+        waited_s = 0.0
+        while True:
+            try:
+                size = os.splice(piece.socket.fileno(), write_end, left, flags=_FLAGS)
+            except BlockingIOError:
+                if waited_s >= piece.silence_s:
+                    raise TimeoutError(f"it was silent for {piece.silence_s:g} s") from None
+            else:
+                if not size:
+                    raise OSError(f"it ended {left} bytes early")
+                return size
+            if waited_s:
+                waited_s += await self._wait_for_socket(piece.socket, 1, piece.silence_s - waited_s)
+            else:
+                size = min(LARGE_PIPE_BYTES, worth_waking(self.sent, left))
+                waited_s = await self._wait_for_socket(piece.socket, size, min(GATHER_S, piece.silence_s))
+
+    def _count(self, size: int) -> None:
+        self.sent += size
+        if 2 * self._unsent_max <= min(self.sent // UNSENT_SHARE, WINDOW_BYTES):
+            self._limit_unsent(2 * self._unsent_max)
+
+    def _limit_unsent(self, size: int) -> None:
+        self._unsent_max = size
+        with suppress(OSError):  # the bytes go out all the same
+            self._client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
+
+    async def _wait_for_client(self) -> None:
+        self._waiter.watch(self._client.fileno(), writable=True)
+        if await self._wait(STALL_S) >= STALL_S:
+            raise ClientGoneError(f"the client took nothing for {STALL_S:g} s", self.sent)
+
+    async def _wait_for_socket(self, source: socket.socket, size: int, timeout_s: float) -> float:
+        wake_for(source, size)
+        self._waiter.watch(source.fileno(), writable=False)
+        try:
+            waited_s = await self._wait(timeout_s)
+        finally:
+            wake_for(source, 1)
+        self.source_s += waited_s
+        return waited_s
+
+    async def _wait_for_disk(self, reading: asyncio.Future[str]) -> None:
+        if not reading.done():
+            self._waiter.unwatch()
+            reading.add_done_callback(self._waiter.wake)
+            self.source_s += await self._wait(DISK_S)
+        if failure := reading.result() if reading.done() else f"it was silent for {DISK_S:g} s":
+            raise OSError(failure)
+
+    async def _wait(self, timeout_s: float) -> float:
+        """Returns the seconds waited."""
+        began_at, self._waited_at = time.monotonic(), self.sent
+        if not self._is_aborted:
+            await self._waiter.until(began_at + timeout_s)
+        if self._is_aborted:
+            raise ClientGoneError("the client closed the connection", self.sent)
+        return time.monotonic() - began_at
+
+
+class _Waiter:
+    """Waits for one descriptor at a time, with a deadline.
+
+    The watch and the timer outlast a wait. A blob has thousands of waits, and renewing both costs a fifth more CPU.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._woken: asyncio.Future[None] = self._loop.create_future()
+        self._watched: tuple[int, bool] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = self._deadline = math.inf
+
+    def watch(self, descriptor: int, *, writable: bool) -> None:
+        if self._watched != (descriptor, writable):
+            self.unwatch()
+            (self._loop.add_writer if writable else self._loop.add_reader)(descriptor, self.wake)
+            self._watched = descriptor, writable
+
+    def unwatch(self) -> None:
+        if self._watched is not None:
+            descriptor, writable = self._watched
+            (self._loop.remove_writer if writable else self._loop.remove_reader)(descriptor)
+            self._watched = None
+
+    def until(self, deadline: float) -> asyncio.Future[None]:
+        """Completes at `wake`, or at the deadline (`time.monotonic`)."""
+        self._woken, self._deadline = self._loop.create_future(), deadline
+        if deadline < self._timer_at:
+            self._set_timer()
+        return self._woken
+
+    def wake(self, _cause: object = None) -> None:
+        if not self._woken.done():
+            self._woken.set_result(None)
+
+    def close(self) -> None:
+        self.unwatch()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = self._deadline
+        self._timer = self._loop.call_later(self._deadline - time.monotonic(), self._on_timer)
+
+    def _on_timer(self) -> None:
+        if time.monotonic() < self._deadline:
+            self._set_timer()
+        else:
+            self._timer_at = math.inf
+            self.wake()
+
+
+class Pipes:
+    """The pipes of one server. splice(2) needs one between two sockets."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    @contextmanager
+    def open(self) -> Iterator[tuple[int, int]]:
+        """The read end and the write end of a new pipe. Raises `OSError` at the limit of pipes or descriptors."""
+        if self._count >= PIPES_MAX:
+            raise OSError(errno.EMFILE, "too many pipes")
+        read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._count += 1
+        try:
+            size = LARGE_PIPE_BYTES if self._count <= LARGE_PIPES_MAX else PIPE_BYTES
+            with suppress(PermissionError):  # the user's limit is reached; a small pipe is only slower
+                fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, size)
+            yield read_end, write_end
+        finally:
+            self._count -= 1
+            os.close(read_end)
+            os.close(write_end)
+
+
+def _is_cached(file: int, start: int, end: int) -> bool:
+    """Whether a window's first and last bytes are in the page cache. False if the filesystem cannot tell.
+
+    Portable builds of Python, such as conda-forge's, cannot tell either: they lack preadv2(2).
+    """
+    try:
+        for position in (start, end - 1):
+            os.preadv(file, [bytearray(1)], position, os.RWF_NOWAIT)
+    except (OSError, MemoryError, AttributeError):
+        return _is_in_memory(file)
+    return True
+
+
+def _is_in_memory(file: int) -> bool:
+    """Whether a file is a memfd or on a tmpfs. Only those have seals, and they do not support RWF_NOWAIT."""
+    try:
+        fcntl.fcntl(file, fcntl.F_GET_SEALS)
+    except (OSError, AttributeError):
+        return False
+    return True
+
+
+def _start_reading(disk: Executor, file: int, start: int, end: int) -> asyncio.Future[str]:
+    duplicate = os.dup(file)  # the thread may outlive the response
+    try:
+        return begin_in_thread(disk, partial(_read_ahead, duplicate, start, end - start))
+    except NoThreadError:
+        os.close(duplicate)
+        raise
+
+
+def _read_ahead(file: int, position: int, size: int) -> str:
+    """Bring a window into the page cache, and close the file. Returns why that failed, since nobody may be waiting.
+
+    /dev/null takes pages without copying them, so one call waits for all of them. Many small reads would each take the
+    interpreter's lock from the event loop.
+    """
+    try:
+        os.posix_fadvise(file, 0, 0, os.POSIX_FADV_SEQUENTIAL)  # WILLNEED would read single pages, at more CPU
+        null = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            while size and (read := os.sendfile(null, file, position, size)):
+                position, size = position + read, size - read
+        finally:
+            os.close(null)
+    except OSError as error:
+        return str(error)
+    finally:
+        os.close(file)
+    return ""

@@ -1,0 +1,191 @@
+"""uvicorn's HTTP/1.1 protocol, with the extensions of `mirror.core.http_server.asgi_extensions` on plain connections.
+
+`mirror.core.http_server.sendfile` sends the bytes. uvicorn still does the parsing, keep-alive and pipelining.
+
+uvicorn has no public way to do this, so this module uses a few of its private names. If one is missing, `MISMATCH`
+names it and the server copies the bytes instead.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, aclosing
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+
+from mirror.core.content.chunks import FilePiece, SocketPiece, read_piece
+from mirror.core.http_server.asgi_extensions import REASON, SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
+from mirror.core.http_server.request_limits import LimitedProtocol
+from mirror.core.http_server.sendfile import Pipes, Sender
+from mirror.core.http_server.status_line import with_reason
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+    from mirror.core.http_server.request_limits import RefusalObserver
+
+log = logging.getLogger("mirror.zero_copy")
+
+DISK_THREADS: Final = 4
+"""Threads that read cold files. They are separate from those that open files, so cold blobs do not delay a manifest."""
+_CYCLE: Final = frozenset(
+    ["scope", "disconnected", "response_started", "response_complete", "chunked_encoding", "expected_content_length"]
+)
+_PROTOCOL: Final = frozenset(["scheme", "scope", "transport", "flow"])
+
+
+def mismatch() -> str:
+    """The private names that this module uses and the installed uvicorn lacks; "" if it has them all."""
+    missing = set(_CYCLE - set(RequestResponseCycle.__init__.__code__.co_names))
+    missing |= {"transport"} - set(RequestResponseCycle.send.__code__.co_names)
+    missing |= _PROTOCOL - set(HttpToolsProtocol.__init__.__code__.co_names)
+    if not hasattr(FlowControl, "drain"):
+        missing.add("FlowControl.drain")
+    start = getattr(HttpToolsProtocol, "_start_asgi_task", None)
+    if start is None or list(inspect.signature(start).parameters) != ["self", "cycle", "app"]:
+        missing.add("_start_asgi_task(cycle, app)")
+    return ", ".join(sorted(missing))
+
+
+MISMATCH: Final = mismatch()
+
+
+class ZeroCopy:
+    """Makes the protocols of one server, and owns what they share: pipes, and threads that wait for the disk.
+
+    `at_hand` is ignored; earlier releases pass it.
+    """
+
+    def __init__(self, observer: RefusalObserver | None = None, at_hand: object = None) -> None:
+        self.observer = observer
+        self.pipes = Pipes()
+        self.disk = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
+
+    def protocol(self, *args: Any, **kwargs: Any) -> ZeroCopyProtocol:
+        """A protocol for a new connection; takes the place of uvicorn's protocol class, and its arguments."""
+        return ZeroCopyProtocol(self, *args, **kwargs)
+
+    def close(self) -> None:
+        """Stop the threads, once the connections have ended."""
+        self.disk.shutdown(wait=False)
+
+
+class ZeroCopyProtocol(LimitedProtocol):
+    """One connection of a client."""
+
+    def __init__(self, shared: ZeroCopy, *args: Any, **kwargs: Any) -> None:
+        super().__init__(shared.observer, *args, **kwargs)
+        self._shared = shared
+        self._sender: Sender | None = None
+        self._source_s = 0.0
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Stop the sender too: its duplicate of the descriptor would keep the connection open."""
+        if self._sender is not None:
+            self._sender.abort()
+        super().connection_lost(exc)
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGIApp) -> None:  # type: ignore[override]
+        if self.scheme == "http":  # under TLS the bytes must pass through the process to be encrypted
+            state: dict[object, object] = {
+                "moved": lambda: self._sender.sent if self._sender else 0,
+                "source_s": lambda: self._source_s,
+            }
+            cycle.scope["extensions"] = {ZERO_COPY_SEND: {}, SPLICE: state}
+        super()._start_asgi_task(cycle, partial(self._run, app, cycle))
+
+    async def _run(self, app: ASGIApp, cycle: RequestResponseCycle, scope: Scope, receive: Receive, send: Send) -> None:
+        await app(scope, receive, partial(self._send, cycle, send))
+        if cycle.response_started and not (cycle.response_complete or cycle.disconnected):
+            cycle.disconnected = True  # the app stopped short on purpose, which uvicorn would log as an error
+            self.transport.close()
+
+    async def _send(self, cycle: RequestResponseCycle, send: Send, message: Message) -> None:
+        if REASON in message:
+            with with_reason(cycle, message[REASON]):
+                await send(message)
+            return
+        if message["type"] not in {ZERO_COPY_SEND, SPLICE}:
+            await send(message)
+            return
+        piece = _read_message(message)
+        self._source_s = 0.0
+        self._check_client(cycle, 0)  # first, because uvicorn starts no response for a client that left
+        if not cycle.response_started or cycle.response_complete or cycle.chunked_encoding:
+            raise RuntimeError("bytes are moved only inside a response with a Content-Length")
+        if cycle.scope["method"] != "HEAD":
+            if piece.length > cycle.expected_content_length:
+                raise RuntimeError("Response content longer than Content-Length")
+            await self._flush(cycle)
+            if not await self._send_zero_copy(cycle, piece):
+                await self._send_copy(cycle, piece, send)
+        if not message.get("more_body", False):
+            await send({"type": "http.response.body", "body": b"", "more_body": False})
+
+    async def _flush(self, cycle: RequestResponseCycle) -> None:
+        """Wait until the transport's buffer is empty, since a sender bypasses it."""
+        transport = self.transport
+        if transport.get_write_buffer_size():
+            transport.set_write_buffer_limits(high=0)  # pauses writing until the buffer is empty
+            while transport.get_write_buffer_size() and not transport.is_closing():
+                await self.flow.drain()
+            self._check_client(cycle, 0)
+            transport.set_write_buffer_limits()
+
+    async def _send_zero_copy(self, cycle: RequestResponseCycle, piece: FilePiece | SocketPiece) -> bool:
+        """Returns False, with nothing sent, if no descriptor or pipe is available."""
+        with ExitStack() as stack:
+            try:
+                duplicate = os.dup(self.transport.get_extra_info("socket").fileno())
+                sender = Sender(stack.enter_context(socket.socket(fileno=duplicate)))
+                if isinstance(piece, FilePiece):
+                    sending = sender.send_file(piece, self._shared.disk)
+                else:
+                    sending = sender.send_socket(piece, stack.enter_context(self._shared.pipes.open()))
+            except OSError:
+                return False
+            self._sender = sender
+            try:
+                await sending
+            except ClientGoneError:
+                cycle.disconnected = True
+                self.transport.abort()
+                raise
+            except OSError as error:
+                raise EndedEarlyError(str(error), sender.sent) from None
+            finally:
+                sender.close()
+                self._sender, self._source_s = None, sender.source_s
+                cycle.expected_content_length -= sender.sent
+        return True
+
+    async def _send_copy(self, cycle: RequestResponseCycle, piece: FilePiece | SocketPiece, send: Send) -> None:
+        async with aclosing(read_piece(piece)) as chunks:
+            async for chunk in chunks:
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+                self._check_client(cycle, piece.sent)  # uvicorn's `send` does not raise
+        if piece.sent < piece.length:
+            raise EndedEarlyError(piece.failure, piece.sent)
+
+    def _check_client(self, cycle: RequestResponseCycle, sent: int) -> None:
+        if cycle.disconnected or self.transport.is_closing():
+            raise ClientGoneError("the client closed the connection", sent)
+
+
+def _read_message(message: Message) -> FilePiece | SocketPiece:
+    if message["type"] == SPLICE:
+        return SocketPiece(message["socket"], message["count"], message["silence_s"])
+    file, start, length = message["file"], message.get("offset"), message.get("count")
+    descriptor = file if isinstance(file, int) else file.fileno()
+    if start is None:
+        start = os.lseek(descriptor, 0, os.SEEK_CUR)
+    if length is None:
+        length = os.fstat(descriptor).st_size - start
+    return FilePiece(descriptor, start, length, message.get("is_kept", lambda: True))

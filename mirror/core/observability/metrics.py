@@ -1,0 +1,446 @@
+"""What an agent counts, as Prometheus metrics on a registry of its own (no globals, so tests can run many agents).
+
+Everything comes from observers: of the HTTP edge (`FaceObserver`), of deliveries (`QuarantineObserver`), of the store,
+the event loop and the gossip node. A new event needs a counter here, a method of the observer that is told, and a line
+in `docs/metrics.md`, which a test compares with what an agent exports.
+
+Cardinality is bounded: nothing is labelled by peer, image or digest, and of the registries that clients name at most
+`REGISTRIES_MAX` have a label of their own.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import TYPE_CHECKING, Final
+
+import prometheus_client
+from prometheus_client.metrics import Counter, Gauge, Histogram, disable_created_metrics
+from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import CollectorRegistry
+
+from mirror.core.content.trace import HERD, MISSES, What
+from mirror.core.observability.gossip_metrics import GossipCollector
+from mirror.core.observability.registry_metrics import RegistryCollector, is_test_pull
+from mirror.core.observability.repeats import Repeats
+from mirror.core.observability.run_metrics import RunCollector, Totals
+from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from prometheus_client.registry import Collector
+    from prometheus_client.samples import Sample
+
+    from gossip import Node
+    from mirror.core.content.trace import ResponseRecord, Step
+    from mirror.core.registry_state import Status
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+REGISTRIES_MAX: Final = 32
+"""Registries with a label of their own, the first to be asked for; the others are `other`. Each costs some tens of
+series."""
+THROUGHPUT_BYTES_MIN: Final = 1_000_000
+"""Smaller contents say more of latency than of throughput."""
+
+PREFETCH_RESULTS: Final = ("present", "pulled", "refused", "disk", "deleted")
+INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
+
+_FIRST_BYTE_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25)
+_THROUGHPUT_BYTES_S: Final = (1e6, 3e6, 1e7, 3e7, 1e8, 2e8, 4e8, 8e8, 1.6e9, 3.2e9)
+_LAG_S: Final = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 3, 10)
+
+# Without this each counter has a second series, which says when it was made: twice the scrape for nothing.
+disable_created_metrics()  # type: ignore[no-untyped-call]
+
+
+class Metrics:
+    """All numbers of one agent; `render` gives the text that Prometheus scrapes. `zone` is this node's."""
+
+    def __init__(self, zone: str = "", version: str = "") -> None:  # noqa: PLR0915 (one line for each metric)
+        self.registry = CollectorRegistry()
+        self.zone = zone
+        self.repeats = Repeats()
+        self._outage_pulls = 0
+        self._registries: set[str] = set()
+        self._faces: dict[str, FaceObserver] = {}
+        self.requests = self._counter(
+            "requests", "Responses, by status class, source and registry.", "face", "status", "source", "registry"
+        )
+        self.bytes = self._counter(
+            "content_bytes", "Bytes of content served to clients and peers.", "face", "source", "registry"
+        )
+        self.pulls = self._counter("pulls", "Image pulls, by the source of the manifest.", "source")
+        self.incomplete = self._counter(
+            "incomplete_answers", "Responses that either side aborted before the last byte.", "face", "source"
+        )
+        self.refused = self._counter("refused_requests", "Requests refused before they were read.", "face", "reason")
+        self.first_byte = self._histogram(
+            "first_byte_seconds", "Time from a client's request to the first byte.", _FIRST_BYTE_S, "source", "zone"
+        )
+        self.throughput = self._histogram(
+            "throughput_bytes_per_second",
+            "Throughput to clients for objects of 1 MB or more, after the first byte.",
+            _THROUGHPUT_BYTES_S,
+            "source",
+            "zone",
+        )
+        self.peer_bytes = self._counter("peer_bytes", "Bytes downloaded from peers, by zone.", "zone")
+        self.upstream_bytes = self._counter("upstream_bytes", "Bytes downloaded from registries.", "registry")
+
+        self.misses = self._counter("misses", "Cache misses and failed sources, by reason.", "source", "reason")
+        self.deleted_tags = self._counter(
+            "deleted_tags_served", "Requests for a tag that the registry has deleted, served from nodes.", "registry"
+        )
+        self.registries_cut_off = self._gauge(
+            "registries_cut_off", "Registries that the node's runtime reaches and the agent does not."
+        )
+        self.hedges = self._counter("hedges", "Requests sent to a second peer because the first was slow.")
+        self.stalls = self._counter("stalls", "Downloads moved away from a peer that was too slow.")
+        self.resumes = self._counter("resumes", "Responses resumed from another source, by that source.", "source")
+
+        self.herd = self._counter("herd", "Downloads shared between nodes, by this node's role.", "role")
+        self.suspected = self._counter(
+            "suspected_deliveries", "Objects served in full that the runtime did not commit."
+        )
+        self.blamed = self._counter("blamed_deliveries", "Objects that did not match their digest.")
+
+        self.uploads = self._gauge("uploads", "Upload slots in use.")
+        self.upload_slots = self._gauge("upload_slots", "Total upload slots.")
+        self.transfers = self._gauge("transfers", "Downloads in progress that other requests can share.")
+        self.store_events = self._counter("store_events", "Changes in the node's store.", "event")
+        self._store_event = cache(self.store_events.labels)
+        self.keeps_layers = self._gauge("keeps_layers", "1 if this node keeps the layers that it pulls, for its peers.")
+        self.store_answers = self._gauge("store_answers", "Whether containerd responds to the agent.")
+        self.loop_lag = self._histogram("event_loop_lag_seconds", "Event loop lag, sampled twice a second.", _LAG_S)
+        self._gauge("build_info", "Always 1; the version is in the label.", "version").labels(version).set(1)
+        self.job_agent = self._gauge("job_agent", "1 on an agent for CI jobs, 0 on a node's agent.")
+        ProcessCollector(registry=self.registry)
+        self.registry.register(RunCollector(self.totals))
+        self.mirroring = self._gauge("mirroring", "1 while mirroring is on, 0 while the kill switch is.")
+        self.reloads = self._counter("reloads", "Configuration reloads, by result.", "result")
+
+        self.prefetches = self._counter("prefetches", "Prefetch jobs, by result.", "result")
+        self.rollout_guesses = self._counter(
+            "rollout_guesses", "Images fetched for a rollout, by whether a pod used them in time.", "result"
+        )
+        self.prefetched_bytes = self._counter("prefetched_bytes", "Bytes of prefetched images.")
+        self.prefetch_pauses = self._counter("prefetch_pauses", "Times that prefetching paused for a pod's pull.")
+        self.prefetch_waiting = self._gauge("prefetch_waiting", "Prefetch jobs that are running or queued.")
+
+        self.containers = self._counter(
+            "containers", "New containers, by whether their image was here before their pod, or pulled for it.", "image"
+        )
+
+        self.pushes = self._counter(
+            "pushes", "Pushes and removals of images, and refused requests, by result.", "result"
+        )
+        self.push_received_bytes = self._counter("push_received_bytes", "Bytes of blobs that clients pushed.")
+        self.pushed_images = self._gauge("pushed_images", "Pushed images in the cluster.")
+        self.pushed_images_under_replicated = self._gauge(
+            "pushed_images_under_replicated", "Pushed images in the cluster that have too few copies."
+        )
+        self.pushed_images_max = self._gauge(
+            "pushed_images_max", "The limit for pushed images in the cluster; 0 while push is off."
+        )
+        self.pushed_space_used_ratio = self._gauge(
+            "pushed_space_used_ratio", "How much of the space for pushed images this node's copies need, from 0 to 1."
+        )
+        self.pushed_bytes = self._gauge("pushed_bytes", "Bytes of pushed images on this node.")
+        self.pushed_bytes_max = self._gauge(
+            "pushed_bytes_max", "The limit for pushed images on this node; 0 while push is off."
+        )
+        self._start_at_zero()
+
+    def _start_at_zero(self) -> None:
+        """Export the usual series before their first event, which `rate()` and `increase()` would otherwise miss."""
+        zones = {"store": "none", "upstream": "none", "peer": "same", "peer_in_flight": "same"}
+        for source, zone in zones.items():
+            self.first_byte.labels(source, zone)
+            self.throughput.labels(source, zone)
+        labels: dict[Counter, Iterable[str]] = {
+            self.pulls: (*zones, "in_flight"),
+            self.peer_bytes: ("same", "other"),
+            self.herd: sorted(HERD),
+            self.store_events: ("ContentAdded",),
+            self.reloads: ("done", "refused"),
+            self.prefetches: PREFETCH_RESULTS,
+            self.rollout_guesses: ("hit", "late", "miss"),
+            self.containers: ("here", "pulled"),
+        }
+        for counter, values in labels.items():
+            for value in values:
+                counter.labels(value)
+
+    def _counter(self, name: str, help_text: str, *labels: str) -> Counter:
+        return Counter(f"skvaller_{name}", help_text, labels, registry=self.registry)
+
+    def _gauge(self, name: str, help_text: str, *labels: str) -> Gauge:
+        return Gauge(f"skvaller_{name}", help_text, labels, registry=self.registry)
+
+    def _histogram(self, name: str, help_text: str, buckets: Iterable[float], *labels: str) -> Histogram:
+        return Histogram(f"skvaller_{name}", help_text, labels, buckets=tuple(buckets), registry=self.registry)
+
+    def face(self, name: str) -> FaceObserver:
+        """The observer of one HTTP face: `client` or `peer`."""
+        return self._faces.setdefault(name, FaceObserver(self, name))
+
+    def quarantine(self) -> QuarantineObserver:
+        """The observer of what became of deliveries."""
+        return QuarantineObserver(self)
+
+    def fetched(self, registry: str, size: int) -> None:
+        """Count bytes that came from a registry."""
+        self.upstream_bytes.labels(self.registry_label(registry)).inc(size)
+
+    def fetched_from_peer(self, zone: str, size: int) -> None:
+        """Count bytes that came from a peer in a zone."""
+        self.peer_bytes.labels("same" if zone == self.zone else "other").inc(size)
+
+    def store_event(self, event: object) -> None:
+        """Count a change in the node's store."""
+        self._store_event(type(event).__name__).inc()
+
+    def watch_store(self, answers: Callable[[], bool]) -> None:
+        """Export whether the store's runtime answers; it is read at each scrape."""
+        self.store_answers.set_function(answers)
+
+    def show_mirroring(self, mirroring: Callable[[], bool]) -> None:
+        """Export whether anything is mirrored; it is read at each scrape."""
+        self.mirroring.set_function(mirroring)
+
+    def count_transfers(self, transfers: Callable[[], int]) -> None:
+        """Export how many objects are in flight; it is read at each scrape."""
+        self.transfers.set_function(transfers)
+
+    def prefetching(self, waiting: Callable[[], int]) -> PrefetchObserver:
+        """The observer of prefetching; how many images are `waiting` is read at each scrape."""
+        self.prefetch_waiting.set_function(waiting)
+        return PrefetchObserver(self)
+
+    def container_started(self, was_here: bool) -> None:
+        """Count a new container of a pod."""
+        self.containers.labels("here" if was_here else "pulled").inc()
+
+    def live(self) -> LiveObserver:
+        """The observer of the settings in force."""
+        return LiveObserver(self)
+
+    def collect_from(self, node: Node) -> None:
+        """Export the numbers that the gossip node keeps itself; they are read at each scrape."""
+        collector: Collector = GossipCollector(node)
+        self.registry.register(collector)
+
+    def watch_registries(self, states: Callable[[], Mapping[str, Status]]) -> None:
+        """Export the state of each registry; it is read at each scrape."""
+        self.registry.register(RegistryCollector(states, self.registry_label))
+
+    def served_in_outage(self, _registry: str) -> None:
+        """Count a pull that got the last known image of its tag."""
+        self._outage_pulls += 1
+
+    def totals(self) -> Totals:
+        """What this agent has done since it started."""
+        served, pulls = sum(self.client_bytes().values()), self.client_pulls()
+        failed = [
+            sample
+            for sample in _samples(self.requests)
+            if (sample.labels["face"], sample.labels["status"]) == ("client", "5xx")
+            and not is_test_pull(sample.labels["registry"])
+        ]
+        return Totals(
+            served_bytes=served - self.repeats.bytes,
+            upstream_bytes=self.fetched_bytes(),
+            pulls=sum(pulls.values()) - self.repeats.pulls,
+            upstream_pulls=pulls.get("upstream", 0),
+            outage_pulls=self._outage_pulls,
+            errors=int(sum(sample.value for sample in (*failed, *_samples(self.blamed)))),
+        )
+
+    def client_bytes(self) -> dict[str, int]:
+        """How many bytes of content clients got so far, by source."""
+        self._count_moving()
+        by_source: dict[str, int] = {}
+        for sample in _samples(self.bytes):
+            if sample.labels["face"] == "client":
+                source = sample.labels["source"]
+                by_source[source] = by_source.get(source, 0) + int(sample.value)
+        return by_source
+
+    def peer_bytes_given(self) -> int:
+        """How many bytes of content other nodes got so far."""
+        self._count_moving()
+        return int(sum(sample.value for sample in _samples(self.bytes) if sample.labels["face"] == "peer"))
+
+    def client_pulls(self) -> dict[str, int]:
+        """How many images clients got so far, by where their manifest came from."""
+        return {sample.labels["source"]: int(sample.value) for sample in _samples(self.pulls) if sample.value}
+
+    def new_containers(self) -> dict[str, int]:
+        """How many containers are new since the start, by whether their image was `here` or was `pulled` for them."""
+        return {sample.labels["image"]: int(sample.value) for sample in _samples(self.containers)}
+
+    def fetched_bytes(self) -> int:
+        """How many bytes came from registries so far."""
+        return int(sum(sample.value for sample in _samples(self.upstream_bytes)))
+
+    def uploads_now(self) -> int:
+        """How many upload slots are taken."""
+        return int(sum(sample.value for sample in _samples(self.uploads)))
+
+    def registry_label(self, registry: str) -> str:
+        """The registry's name, or `other` when there are too many."""
+        if registry not in self._registries:
+            if len(self._registries) >= REGISTRIES_MAX:
+                return "other"
+            self._registries.add(registry)
+        return registry
+
+    def refusals(self, face: str, *reasons: str) -> int:
+        """How many requests a face turned away for these reasons."""
+        name = "skvaller_refused_requests_total"
+        counts = (self.registry.get_sample_value(name, {"face": face, "reason": reason}) for reason in reasons)
+        return int(sum(count or 0 for count in counts))
+
+    def render(self) -> bytes:
+        """The exposition in Prometheus' text format."""
+        self._count_moving()
+        return prometheus_client.generate_latest(self.registry)  # loaded at the first scrape
+
+    def _count_moving(self) -> None:
+        for face in self._faces.values():
+            face.count_moving()
+
+
+def _samples(metric: Counter | Gauge) -> Iterable[Sample]:
+    return (sample for family in metric.collect() for sample in family.samples)
+
+
+class FaceObserver:
+    """Counts what one HTTP face does (a `mirror.core.content.trace.Observer`, and that of its doors)."""
+
+    def __init__(self, metrics: Metrics, face: str) -> None:
+        self._metrics = metrics
+        self._face = face
+        self._requests = cache(partial(metrics.requests.labels, face))  # finding a series takes longer than to count
+        self._bytes = cache(partial(metrics.bytes.labels, face))
+        self._first_byte = cache(metrics.first_byte.labels)
+        self._pulls = cache(metrics.pulls.labels)
+        self._throughput = cache(metrics.throughput.labels)
+        self._counted: dict[ResponseRecord, int] = {}
+        """The answers that are being given, and how many of their bytes are counted."""
+
+    def noted(self, step: Step) -> None:
+        """Count a step that was taken for a request."""
+        metrics = self._metrics
+        if step.what in MISSES:
+            metrics.misses.labels(step.source, step.what.value).inc()
+        elif step.what is What.HEDGED:
+            metrics.hedges.inc()
+        elif step.what is What.STALLED:
+            metrics.stalls.inc()
+        elif step.what in HERD:
+            metrics.herd.labels(step.what.value).inc()
+        else:
+            metrics.resumes.labels(step.source).inc()
+
+    def answered(self, answer: ResponseRecord) -> None:
+        """Count a status line."""
+        source = answer.source
+        self._requests(f"{answer.status // 100}xx", source, self._registry(answer)).inc()
+        if answer.content is None:
+            return
+        self._counted[answer] = 0
+        if self._face == "client":
+            self._first_byte(source, self._zone(answer)).observe(answer.first_byte_s)
+
+    def count_moving(self) -> None:
+        """Count what went out by now of answers that go on, so that a rate follows a large object while it moves."""
+        for answer in self._counted:
+            self._count(answer)
+
+    def ended(self, answer: ResponseRecord) -> None:
+        """Count the bytes of an answer that has ended."""
+        metrics, source, size = self._metrics, answer.source, answer.progress()
+        self._count(answer)
+        del self._counted[answer]
+        if self._face == "client" and answer.complete:
+            if is_pull := _is_image(answer):
+                self._pulls(source).inc()
+            metrics.repeats.note(answer, is_pull=is_pull)
+        if not answer.complete:
+            metrics.incomplete.labels(self._face, source).inc()
+        took_s = answer.duration_s - answer.first_byte_s
+        if self._face == "client" and size >= THROUGHPUT_BYTES_MIN and took_s > 0:
+            self._throughput(source, self._zone(answer)).observe(size / took_s)
+
+    def refused(self, reason: str) -> None:
+        """Count a request turned away before it was read."""
+        self._metrics.refused.labels(self._face, reason).inc()
+
+    def uploading(self, uploads: int) -> None:
+        """So many upload slots are taken now."""
+        self._metrics.uploads.set(uploads)
+
+    def _count(self, answer: ResponseRecord) -> None:
+        size = answer.progress()
+        if (more := size - self._counted[answer]) > 0:
+            self._bytes(answer.source, self._registry(answer)).inc(more)
+            self._counted[answer] = size
+            if self._face == "client":
+                self._metrics.repeats.sent(answer, more)
+
+    def _registry(self, answer: ResponseRecord) -> str:
+        return self._metrics.registry_label(answer.request.repository.registry) if answer.request else "none"
+
+    def _zone(self, answer: ResponseRecord) -> str:
+        if answer.content is None or answer.content.origin != "peer":
+            return "none"
+        return "same" if answer.content.zone == self._metrics.zone else "other"
+
+
+def _is_image(answer: ResponseRecord) -> bool:
+    """Whether this was an image's own manifest: of an index clients get one more manifest, which counts."""
+    is_manifest = answer.request is not None and answer.request.kind is Kind.MANIFEST
+    return is_manifest and answer.content is not None and answer.content.descriptor.media_type not in INDEXES
+
+
+class QuarantineObserver:
+    """Counts deliveries that came to nothing (a `mirror.p2p.peers.quarantine.SuspicionObserver`)."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+
+    def suspected(self) -> None:
+        """Count a delivery that was not committed."""
+        self._metrics.suspected.inc()
+
+    def blamed(self) -> None:
+        """Count wrong bytes."""
+        self._metrics.blamed.inc()
+
+
+class LiveObserver:
+    """Counts reloads (a `mirror.config.reload.LiveObserver`)."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+
+    def reloaded(self, *, good: bool) -> None:
+        """Count a reload."""
+        self._metrics.reloads.labels("done" if good else "refused").inc()
+
+
+class PrefetchObserver:
+    """Counts what becomes of images that were to be fetched ahead (a `mirror.prefetch.worker.Observer`)."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+
+    def ended(self, result: str, size: int) -> None:
+        """Count an image, and its bytes if it was fetched."""
+        self._metrics.prefetches.labels(result).inc()
+        self._metrics.prefetched_bytes.inc(size)
+
+    def gave_way(self) -> None:
+        """Count a pause."""
+        self._metrics.prefetch_pauses.inc()

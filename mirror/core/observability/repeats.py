@@ -1,0 +1,61 @@
+"""Counts what clients get for the second time because it was prefetched, so that "saved" counts an image once.
+
+The prefetcher downloads through the client listener like any client. When the runtime then pulls the image, the same
+objects are served again. Without the mirror they would have been downloaded once.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.oci import Kind
+
+if TYPE_CHECKING:
+    from mirror.core.content.trace import ResponseRecord
+    from mirror.core.oci import Digest
+
+OWN_CLIENT: Final = "skvaller-prefetch"
+"""The User-Agent of the prefetcher's own client."""
+OBJECTS_MAX: Final = 4096
+"""Prefetched objects that are remembered until their first pull. An image has about ten."""
+
+
+class Repeats:
+    """The `bytes` and `pulls` that were counted for a prefetch and again for the pull that it was made for."""
+
+    def __init__(self) -> None:
+        self.bytes = 0
+        self.pulls = 0
+        self._prefetched: OrderedDict[Digest, int] = OrderedDict()
+        """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
+
+    def sent(self, answer: ResponseRecord, size: int) -> None:
+        """Take note of `size` more bytes to a client. Waiting for the response's end would make the total go back."""
+        assert answer.content is not None
+        digest = answer.content.descriptor.digest
+        if digest in self._prefetched and _is_repeat(answer):
+            repeated = min(size, self._prefetched[digest])
+            self._prefetched[digest] -= repeated
+            self.bytes += repeated
+
+    def note(self, answer: ResponseRecord, *, is_pull: bool) -> None:
+        """Take note of a complete response to a client. `is_pull` says that it was counted as the pull of an image."""
+        if answer.request is None or answer.content is None:
+            return
+        digest = answer.content.descriptor.digest
+        if not _is_repeat(answer):
+            self._prefetched.pop(digest, None)
+        elif self._prefetched.get(digest) == 0:
+            del self._prefetched[digest]
+            self.pulls += is_pull
+        if answer.request.user_agent == OWN_CLIENT:
+            self._prefetched[digest] = answer.content.descriptor.size or answer.progress()
+            if len(self._prefetched) > OBJECTS_MAX:
+                self._prefetched.popitem(last=False)
+
+
+def _is_repeat(answer: ResponseRecord) -> bool:
+    """A second download from the registry cancels itself out. A blob from a peer was deleted here in between."""
+    assert answer.request is not None
+    return answer.source != "upstream" if answer.request.kind is Kind.MANIFEST else answer.source == "store"

@@ -1,0 +1,247 @@
+"""How one setting is declared, and how its text becomes a value.
+
+Each `read_...` takes a text and returns a value, or raises ValueError that says what is allowed.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import MISSING, dataclass, field
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.core.disk import FreeMin, Share
+from mirror.core.oci import InvalidReferenceError, image_name
+from mirror.core.plain_text import plain_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+IMAGES_MAX: Final = 100
+"""How many images can be named in one setting."""
+ROUTER_PORT: Final = 29993
+"""The default port for gossip requests, and so that of a seed without a port."""
+QUOTED_CHARACTERS_MAX: Final = 100
+_HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
+
+
+def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSING, factory: Any = MISSING) -> Any:
+    """A field of `Settings` that reads its text with `parse` (which raises ValueError saying what is allowed)."""
+    metadata = {"parse": parse, "help": help_text}
+    if factory is not MISSING:
+        return field(default_factory=factory, metadata=metadata)
+    return field(default=default, metadata=metadata)
+
+
+def words(text: str) -> tuple[str, ...]:
+    """A list: separated by commas or white space."""
+    return tuple(part for part in re.split(r"[,\s]+", text) if part)
+
+
+def quoted(text: str) -> str:
+    """A refused value for an error message, shortened so that the reason stays visible."""
+    return repr(text[:QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > QUOTED_CHARACTERS_MAX)
+
+
+def read_text(text: str) -> str:
+    """A name."""
+    if not text or len(text) > 253 or not text.isprintable():
+        raise ValueError("1 to 253 printable characters")
+    return text
+
+
+def read_optional_text(text: str) -> str:
+    """A name, or nothing."""
+    return read_text(text) if text else ""
+
+
+def read_port(text: str) -> int:
+    """A port."""
+    if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 65536:
+        raise ValueError("a port, 1 to 65535")
+    return int(text)
+
+
+def read_address(text: str) -> str:
+    """An IP address."""
+    try:
+        return str(ip_address(text))
+    except ValueError:
+        raise ValueError("an IPv4 or IPv6 address, such as 10.0.0.7 or ::1") from None
+
+
+def read_seed(text: str) -> str:
+    """Another agent as `host:port`. The text may leave out the default port."""
+    with suppress(ValueError):
+        return f"[{IPv6Address(text[1:-1] if text.startswith('[') and text.endswith(']') else text)}]:{ROUTER_PORT}"
+    if _HOST_NAME.fullmatch(text):
+        return f"{text}:{ROUTER_PORT}"
+    host, _, port = text.rpartition(":")
+    if not host or len(host) > 253 or (":" in host and not (host.startswith("[") and host.endswith("]"))):
+        raise ValueError(f"host or host:port of other agents, such as 10.0.0.7 or [::1]:29993, but not {quoted(text)}")
+    read_port(port)
+    return text
+
+
+def read_loopback(text: str) -> str:
+    """An IP address of this machine alone."""
+    address = read_address(text)
+    if not ip_address(address).is_loopback:
+        raise ValueError("a loopback address (127.0.0.1 or ::1): pulls come from this machine alone")
+    return address
+
+
+_DURATION_PART: Final = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)"
+DURATION: Final = f"^(?:{_DURATION_PART})+$"
+_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+def read_duration(text: str, unit: str = "s") -> float:
+    """A duration such as `90s` or `1h30m`. `unit` is that of the result, and of a bare number."""
+    if re.fullmatch(DURATION, text):
+        return sum(float(number) * _UNITS_S[each] for number, each in re.findall(_DURATION_PART, text)) / _UNITS_S[unit]
+    with suppress(ValueError):
+        if float(text) >= 0:
+            return float(text)
+    raise ValueError("a duration such as 90s, 5m, 2h or 7d")
+
+
+def read_seconds(text: str) -> float:
+    """A duration of up to an hour, in seconds."""
+    with suppress(ValueError):
+        if (seconds := read_duration(text)) <= 3600:
+            return seconds
+    raise ValueError("seconds, 0 to 3600, or a duration such as 5m")
+
+
+SHARE: Final = r"^(100|[0-9]{1,2}(?:\.[0-9]{1,3})?) ?%$"
+SIZE: Final = r"^([0-9]{1,15}(?:\.[0-9]{1,9})?)\s*(|k|[KMGT]i?)B?$"
+_FLAGS: Final = {"true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
+_UNITS: Final = {
+    "": 1,
+    "k": 10**3,
+    "K": 10**3,
+    "M": 10**6,
+    "G": 10**9,
+    "T": 10**12,
+    "Ki": 2**10,
+    "Mi": 2**20,
+    "Gi": 2**30,
+    "Ti": 2**40,
+}
+
+
+def read_size(text: str) -> int:
+    """A number of bytes, with or without a unit."""
+    match = re.fullmatch(SIZE, text)
+    whole, _, fraction = match[1].partition(".") if match else ("", "", "")
+    if match is None or (fraction.strip("0") and not match[2]):  # `1.5` has probably lost its unit
+        raise ValueError("a number of bytes, such as 500000000, 1.5G or 10Gi")
+    return int(whole + fraction) * _UNITS[match[2]] // int("1" + "0" * len(fraction))
+
+
+def read_size_or_share(text: str) -> int | Share:
+    """A number of bytes, or a percentage of a disk."""
+    if share := re.fullmatch(SHARE, text):
+        return Share(float(share[1])) if float(share[1]) else 0
+    try:
+        return read_size(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or a share of the disk, such as 25%") from None
+
+
+def read_free_min(text: str) -> FreeMin:
+    """The free space to keep on a disk."""
+    if text == "auto":
+        return "auto"
+    with suppress(ValueError):
+        amount = read_size_or_share(text)
+        if isinstance(amount, Share) or not 0 < amount <= 100:  # `12` has lost its unit, and would turn the guard off
+            return amount
+    raise ValueError("a share of the disk such as 12%, a size such as 5G, or auto")
+
+
+def read_days(text: str) -> float:
+    """A duration, in days."""
+    with suppress(ValueError):
+        if (days := read_duration(text, "d")) <= 99_999:
+            return days
+    raise ValueError("days, 0 to 99999, such as 7 or 0.5, or a duration such as 12h")
+
+
+def read_flag(text: str) -> bool:
+    """Yes or no."""
+    value = _FLAGS.get(text.lower())
+    if value is None:
+        raise ValueError("true or false")
+    return value
+
+
+def read_count(text: str) -> int:
+    """A positive number."""
+    if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 100_000:
+        raise ValueError("a number, 1 to 99999")
+    return int(text)
+
+
+def read_percent(text: str) -> int:
+    """A part of a whole."""
+    return _read_up_to_100(text, "a percentage")
+
+
+def read_copies(text: str) -> int:
+    """How many copies, or none."""
+    return _read_up_to_100(text, "a number of nodes")
+
+
+def _read_up_to_100(text: str, what: str) -> int:
+    if not (text.isascii() and text.isdecimal()) or int(text) > 100:
+        raise ValueError(f"{what}, 0 to 100")
+    return int(text)
+
+
+def read_images(text: str) -> tuple[str, ...]:
+    """Names of images, each once and in full."""
+    try:
+        names = tuple(dict.fromkeys(map(image_name, words(plain_text(text)))))
+    except InvalidReferenceError as error:
+        raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({error})") from error
+    if len(names) > IMAGES_MAX:
+        raise ValueError(f"at most {IMAGES_MAX} images")
+    return names
+
+
+def read_path(text: str) -> Path:
+    """An absolute path."""
+    path = Path(text)
+    if not text or not path.is_absolute():
+        raise ValueError("an absolute path")
+    return path
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """One of several words."""
+
+    allowed: tuple[str, ...]
+
+    def __call__(self, text: str) -> str:
+        """Read one, in capitals too."""
+        if text.lower() not in self.allowed:
+            raise ValueError(f"one of {', '.join(self.allowed)}")
+        return text.lower()
+
+
+LEASE_SEED: Final = "lease:"
+PAGE_SEEDS: Final = ("http://", "https://")
+
+
+class SettingsError(Exception):
+    """A setting that cannot be used; says which, its value, where it came from and what is allowed."""
+
+
+def read_addresses(text: str) -> tuple[str, ...]:
+    """A list of seeds as `host:port`, separated by commas or white space. Raises ValueError saying what is allowed."""
+    return tuple(map(read_seed, words(text)))

@@ -1,0 +1,23 @@
+"""Whether this node can pull from a registry."""
+
+from dataclasses import dataclass
+from enum import Enum
+
+
+class State(Enum):
+    """Whether this node can pull from a registry. `mirror.pull.outages` decides that."""
+
+    UP = "up"
+    RATE_LIMITED = "rate_limited"
+    DOWN = "down"
+    CUT_OFF = "cut_off"
+    """The runtime reaches the registry, and the agent does not."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """A registry's `state`, for how many seconds it has lasted, and the latest failure ("" while it is up)."""
+
+    state: State
+    lasted_s: float
+    reason: str

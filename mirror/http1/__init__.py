@@ -1,4 +1,0 @@
-"""The HTTP/1.1 client that registries and peers are asked with: `messages`, `connection`, `response` and `pool`.
-
-`mirror.upstream.client` adds proxies, redirects and the address guard. `mirror.peers.client` adds the peers' deadlines.
-"""

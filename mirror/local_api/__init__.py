@@ -1,8 +1,0 @@
-"""What an agent tells programs on its own machine."""
-
-from typing import TYPE_CHECKING
-
-from mirror import released
-
-if not TYPE_CHECKING:  # a former module had this name
-    __getattr__ = released.names_of(__name__)

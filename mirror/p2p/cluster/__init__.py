@@ -1,0 +1,1 @@
+"""Who is in the cluster, who holds what, and what the nodes know of tags."""

@@ -1,0 +1,44 @@
+"""Reports the members from which a node with `peer_certificate` downloads without TLS.
+
+Such members are not refused, because a rolling update that turns TLS on has both kinds for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.index import PEER_TLS
+
+if TYPE_CHECKING:
+    from gossip import Node
+
+POLL_S: Final = 2.0
+
+log = logging.getLogger("mirror.cluster.encryption")
+
+
+def unencrypted_members(node: Node) -> list[str]:
+    """The names of the members without TLS, if this node has it."""
+    if PEER_TLS not in node.me.attributes:
+        return []
+    return sorted(member.name for member in node.members() if PEER_TLS not in member.attributes)
+
+
+async def log_unencrypted_members(node: Node) -> None:
+    """Log when the first member without TLS appears, and when the last one is gone. Runs until it is cancelled."""
+    before: list[str] = []
+    while True:
+        names = unencrypted_members(node)
+        if names and not before:
+            log.warning(
+                "downloads from %s%s do not use TLS: set peer_certificate, peer_key and peer_authority on every node",
+                names[0],
+                f" and {len(names) - 1} more" if names[1:] else "",
+            )
+        elif before and not names:
+            log.info("all members use TLS now")
+        before = names
+        await asyncio.sleep(to_tick(POLL_S))

@@ -1,0 +1,82 @@
+"""What nodes tell each other of a rollout: containers are moving from one image to another of the same repository.
+
+The element is `R<1 or 0><algorithm><digest of the old image><the new image, as a use>`; see `mirror.p2p.cluster.keys`.
+All are in one group. Agents of earlier releases pass them on without reading them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, PLATFORM
+from mirror.p2p.cluster.keys import UPDATE_GROUP, USE_GROUP, Use, content_key
+
+if TYPE_CHECKING:
+    from gossip import Node
+    from mirror.core.oci import Digest
+
+ANNOUNCED_S: Final = 60.0
+"""How long an update stays in the shared set."""
+ANNOUNCED_MAX: Final = 16
+"""Updates that one node announces at the same time. The oldest is withdrawn first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """Containers move from the `old` image to the `new` one.
+
+    It is `confirmed` when a node has replaced the one by the other. Before, a node has only begun to pull the new one.
+    """
+
+    old: Digest
+    new: Use
+    confirmed: bool
+
+    @property
+    def key(self) -> bytes:
+        """The element's bytes."""
+        return UPDATE_GROUP + (b"1" if self.confirmed else b"0") + content_key(self.old) + self.new.key
+
+    @classmethod
+    @lru_cache(256)  # the same few elements are read at every poll
+    def parse(cls, key: bytes) -> Update | None:
+        """Read an element; None for one that is no update. (Any member can send anything.)"""
+        for length in (33, 65):  # of a content key with SHA-256 or SHA-512
+            old, new = Use.parse(USE_GROUP + key[2 : 2 + length] + b"localhost/any"), Use.parse(key[2 + length :])
+            if old and new and (update := cls(old.digest, new, key[1:2] == b"1")).key == key:
+                return update
+        return None
+
+
+class ClusterUpdates:
+    """The updates that this node announces, and those that it hears of. Times are seconds, of whatever start."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._until: dict[bytes, float] = {}
+
+    def announce(self, update: Update, now: float) -> None:
+        """Tell all members of an update."""
+        if self._until.pop(update.key, None) is None:
+            self._node.add(update.key)
+        self._until[update.key] = now + ANNOUNCED_S
+        self.withdraw_old(now)
+
+    def withdraw_old(self, now: float) -> None:
+        """Withdraw what was announced long ago."""
+        for key, until in list(self._until.items()):
+            if until <= now or len(self._until) > ANNOUNCED_MAX:
+                del self._until[key]
+                self._node.remove(key)
+
+    def heard(self) -> list[Update]:
+        """What other members of this node's platform announce. Those of other platforms have other layers."""
+        here = self._node.me.attributes.get(PLATFORM)
+        return [
+            update
+            for key in self._node.keys_in_group(UPDATE_GROUP)
+            if (update := Update.parse(key))
+            and any(each.attributes.get(PLATFORM) == here for each in self._node.holders(key, MEMBERS_MAX))
+        ]

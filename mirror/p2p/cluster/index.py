@@ -1,0 +1,251 @@
+"""The replicated index, in the mirror's terms: who holds what, and who is there.
+
+What this node's store has is put into the gossiped set as it comes and goes (`mirror.p2p.cluster.keys` says in which
+bytes, `mirror.p2p.cluster.advertisement_limit` what, when there is too much). What the nodes tell each other besides is
+in `mirror.p2p.cluster.tags`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from mirror.p2p.cluster.advertisement_limit import Advertised
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, ClusterUses
+from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, incomplete_key, tag_group
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.cluster.protection_exchange import ProtectionExchange
+from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.switch_log import SwitchLog
+from mirror.p2p.cluster.tag_notes import TagNotes
+from mirror.p2p.cluster.tags import ClusterTags
+from mirror.stores import ContentAdded, ContentRemoved, TagSet
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Sequence
+
+    from gossip import Member, Node
+    from mirror.core.oci import Digest, Repository, Tag
+    from mirror.p2p.cluster.protection import Protection
+    from mirror.stores import Store, StoreEvent
+    from mirror.stores.notes import Notebook
+
+T = TypeVar("T")
+log = logging.getLogger("mirror.cluster")
+
+STEP_EVENTS: Final = 256
+"""So many changes of the store are taken in between two turns of the event loop; some milliseconds."""
+
+ROSTER_S: Final = 0.0001
+"""How old the list of members may be by which coordinators are found, for each member: making it takes 2 µs for each. A
+coordinator that has just started is to hear of all leaders within `mirror.p2p.coordination.leases.GRACE_S`."""
+
+PEER_PORT: Final = "peer_port"
+"""The attribute of a member's record that tells the port of its peer face."""
+PEER_TLS: Final = "peer_tls"
+"""The attribute that tells that its peer face speaks TLS."""
+PIECES: Final = "pieces"
+"""The attribute of a member that gives and takes pieces (`mirror.p2p.pieces`)."""
+BATCHES: Final = "batches"
+"""The attribute of a member that answers several questions in one (`mirror.p2p.coordination.batches`)."""
+JOBS: Final = "jobs"
+"""The attribute of a job agent (`mirror.ci`). It is not a node: it runs no pods and keeps no copies."""
+PROTECTS: Final = "protects"
+"""The attribute of a member that keeps to what others protect (`mirror.p2p.cluster.protection`)."""
+
+
+class Cluster:
+    """The replicated index, in the mirror's terms."""
+
+    def __init__(self, node: Node, clock: Callable[[], float] = time.monotonic) -> None:
+        self._node = node
+        self._clock = clock
+        self._roster: Roster | None = None
+        self._roster_until = 0.0
+        self._live: list[Member] = []
+        self._tags: dict[tuple[Repository, Tag], bytes] = {}
+        self._advertised = Advertised()
+        self._publishing = asyncio.Lock()
+        self._left_out = 0
+        self.cluster_tags = ClusterTags(node)
+        """What nodes tell each other of tags."""
+        self.protection = ProtectionExchange(node)
+        """What other members protect."""
+        self.switch_log = SwitchLog(node)
+        """Who switched mirroring on or off for all nodes."""
+        self.uses = ClusterUses(node)
+        """What nodes tell each other of the images that their containers use."""
+        self.listed = asyncio.Event()
+        """Set once the store has said what it has."""
+
+    def me(self) -> Target:
+        """Who this node is to its peers now."""
+        return _target(self._node.me)
+
+    def holders(self, digest: Digest) -> list[Holder]:
+        """The visible members that have the object, this node excluded."""
+        members = self._node.holders(content_key(digest))
+        holders = (self._holder(member) for member in members)
+        return [holder for holder in holders if holder is not None]
+
+    def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
+        """What a tag means without the registry, for display: also if only an import for another platform has it."""
+        return self.cluster_tags.known(repository, tag, time.time()).shown
+
+    def without_layers(self, image: Digest) -> set[str]:
+        """The members, this node included, that have an image's manifest but cannot serve all of its layers."""
+        key = incomplete_key(image)
+        members = self._node.holders(key, MEMBERS_MAX)
+        return {each.name for each in members} | ({self._node.me.name} if self._node.holds(key) else set())
+
+    def count_copies(self, image: Digest) -> int:
+        """How many members, this node included, can serve an image."""
+        key = content_key(image)
+        holders = len(self._node.holders(key, MEMBERS_MAX)) + self._node.holds(key)
+        return max(0, holders - len(self.without_layers(image)))
+
+    async def advertise(
+        self,
+        store: Store,
+        *listeners: Callable[[StoreEvent], None],
+        after: asyncio.Event | None = None,
+        notebook: Notebook | None = None,
+    ) -> None:
+        """Keep this node's elements equal to what its store can serve, for as long as the agent runs.
+
+        The listeners get each change as well: a store has one watcher. Nothing begins before `after` is set. With a
+        `notebook`, what is known about tags is kept there (`mirror.p2p.cluster.tag_notes`).
+        """
+        if after is not None:
+            await after.wait()
+        notes = noting = None
+        if notebook is not None:
+            notes = TagNotes(self._node, self.cluster_tags, notebook, self._advertised, publish=self._publish)
+        async with asyncio.TaskGroup() as tasks, aclosing(store.watch()) as batches:
+            async for events in batches:
+                async for some in _in_steps(events):
+                    for event in some:
+                        self._apply(event, notes)
+                        for listener in listeners:
+                            listener(event)
+                await self._publish()
+                if notes is None:
+                    self.listed.set()
+                elif noting is None:
+                    noting = tasks.create_task(notes.run(self.listed))
+
+    async def _publish(self) -> None:
+        """Send what changed in `_advertised`."""
+        async with self._publishing:
+            withdrawn, new = self._advertised.changes()
+            async for some in _in_steps(withdrawn):
+                for key in some:
+                    self._node.remove(key)
+            async for some in _in_steps(new):
+                self._node.add_all(some)
+            self._count_left_out()
+
+    def _apply(self, event: StoreEvent, notes: TagNotes | None) -> None:
+        if isinstance(event, ContentAdded):
+            self._advertised.add(content_key(event.digest))
+        elif isinstance(event, ContentRemoved):
+            self._advertised.remove(content_key(event.digest))
+        elif notes is None:
+            self._forget_tag(event.repository, event.tag)
+            if isinstance(event, TagSet):
+                key = TagElement(TagFact.STORED, event.at, event.digest, tag_group(event.repository, event.tag)).key
+                self._tags[event.repository, event.tag] = key
+                self._advertised.add_tag(key, content_key(event.digest))
+        if notes is not None:
+            notes.heard(event)
+
+    def member(self, name: str) -> Holder | None:
+        """How to reach a visible member."""
+        member = self._node.member(name)
+        return self._holder(member) if member else None
+
+    def near(self, name: str) -> bool:
+        """Whether a member is in this node's zone; one that is not known is not far."""
+        member = self._node.member(name)
+        return member is None or member.zone == self._node.me.zone
+
+    def alive(self, name: str) -> bool:
+        """Whether this is a member, this node included, that is not thought to be gone."""
+        return name == self._node.me.name or (self._node.member(name) is not None and not self._node.ranked_last(name))
+
+    def takes_batches(self, name: str) -> bool:
+        """Whether another member answers several questions in one."""
+        member = self._node.member(name)
+        return member is not None and BATCHES in member.attributes
+
+    def hands_over(self, registry: str, protection: Protection) -> bool:
+        """Whether members may give small objects of a registry to each other without a look at who asks.
+
+        Not when it is protected; nor while a member does not look at whose an object is, and may have handed over
+        what belongs to another registry.
+        """
+        if not protection:
+            return True
+        return not protection.covers(registry) and all(PROTECTS in each.attributes for each in self._node.members())
+
+    def roster(self) -> Roster:
+        """The live members, as of some moment ago."""
+        now = self._clock()
+        if self._roster is None or now > self._roster_until:
+            me = self._node.me
+            live = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
+            if self._roster is None or live != self._live:
+                self._live = live
+                self._roster = Roster(Place(me.name, me.zone), [Place(each.name, each.zone) for each in live])
+            self._roster_until = now + ROSTER_S * len(live)
+        return self._roster
+
+    def _holder(self, member: Member) -> Holder | None:
+        return _holder(member, member.address_for(self._node.me), suspect=self._node.ranked_last(member.name))
+
+    def _forget_tag(self, repository: Repository, tag: Tag) -> None:
+        if key := self._tags.pop((repository, tag), None):
+            self._advertised.remove_tag(key)
+
+    def _count_left_out(self) -> None:
+        """Say that there is more than the others are told; again only when there was none in between."""
+        before, self._left_out = self._left_out, self._advertised.left_out
+        self._node.counters.refused_keys += max(0, self._left_out - before)
+        if self._left_out and not before:
+            log.warning(
+                "the store exceeds the index limit by %d objects: the oldest are not advertised, "
+                "but all tags and their manifests are",
+                self._left_out,
+            )
+
+
+async def _in_steps(items: Sequence[T]) -> AsyncGenerator[Sequence[T], None]:
+    """All of them in parts, between which the event loop turns."""
+    for start in range(0, len(items), STEP_EVENTS):
+        if start:
+            await asyncio.sleep(0)
+        yield items[start : start + STEP_EVENTS]
+
+
+def _target(member: Member) -> Target:
+    return Target(member.name, f"{member.epoch.counter}.{member.epoch.nonce}")
+
+
+def _holder(member: Member, address: str, *, suspect: bool) -> Holder | None:
+    port = member.attributes.get(PEER_PORT, "")
+    if not (port.isascii() and port.isdecimal()):
+        log.warning("member %s has no peer port, so nothing is downloaded from it: is it an agent?", member.name)
+        return None
+    host = f"[{address}]" if ":" in address else address
+    scheme = "https" if member.attributes.get(PEER_TLS) else "http"
+    return Holder(
+        _target(member),
+        f"{scheme}://{host}:{port}",
+        member.zone,
+        suspect=suspect,
+        protects=PROTECTS in member.attributes,
+        pieces=PIECES in member.attributes,
+    )

@@ -1,0 +1,115 @@
+"""What a tag means when its registry cannot say: the one rule, as a pure function of the facts that nodes know.
+
+1. The newest answer of the registry, or the newest push, wins over any import.
+2. Without one, only images that run on the asking node count: the best platform first, then the newest name.
+
+The rule does not ask who holds the image. If nobody does, the pull fails: an older image never takes its place.
+
+A runtime can also pull without the agent, for example before the agent was installed. Such a pull replaces an older
+answer of the registry. Without any answer it may just as well be an import that came through an earlier agent, so it
+wins only over imports that first arrived before it. Importing the same archive again does not change that date.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.platforms import preference
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from mirror.core.oci import Digest
+
+SKEW_S_MAX: Final = 60
+"""A date further in the future than this comes from a wrong clock."""
+
+
+class Origin(Enum):
+    """Who stated a fact about a tag."""
+
+    PUSH = "push"
+    """A client pushed the image to the cluster, or removed the tag."""
+    REGISTRY = "registry"
+    """The registry answered an agent."""
+    PULL = "pull"
+    """A runtime pulled the image, and no agent saw the registry's answer. Dated when the image arrived."""
+    IMPORT = "import"
+    """The image was imported or built on a node. Dated when the image arrived."""
+    NAME = "name"
+    """A store has the image under this name, for whatever reason. Dated when the name was last written."""
+    INVALIDATION = "invalidation"
+    """An operator ran `skvaller invalidate`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fact:
+    """One statement about a tag; `at_ms` is Unix time. A removal and an invalidation have no digest.
+
+    `platforms` are those for which a node holds a pulled or imported image; none if unknown, or for an artifact.
+    """
+
+    origin: Origin
+    at_ms: int
+    digest: Digest | None
+    platforms: tuple[str, ...] = ()
+
+    @property
+    def is_answer(self) -> bool:
+        """Whether it comes from whoever owns the tag, and so applies to all platforms."""
+        return self.origin in {Origin.PUSH, Origin.REGISTRY}
+
+    def is_future(self, now_ms: int) -> bool:
+        """Whether a wrong clock dated it. Pushes are dated after their predecessor, so their dates are always valid."""
+        return self.origin is not Origin.PUSH and self.at_ms > now_ms + SKEW_S_MAX * 1000
+
+
+def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
+    """The fact that says what a tag means on a node of this platform; None if no fact applies."""
+
+    def recency(fact: Fact) -> tuple[bool, int, str, str]:
+        return not fact.is_future(now_ms), fact.at_ms, str(fact.digest), fact.origin.value
+
+    def newest(some: Iterable[Fact]) -> Fact | None:
+        return max(some, key=recency, default=None)
+
+    if answer := newest(each for each in facts if each.is_answer):
+        pull = newest(each for each in facts if each.origin is Origin.PULL)
+        if answer.origin is Origin.REGISTRY and pull and pull.digest != answer.digest:
+            return newest([answer, replace(pull, origin=Origin.REGISTRY, platforms=())])
+        return answer
+
+    candidates = _for_best_platform([each for each in facts if each.digest], platform)
+    named, pull = newest(candidates), newest(each for each in candidates if each.origin is Origin.PULL)
+    if named is None or pull is None:
+        return named
+    return newest([pull, min((each for each in candidates if each.digest == named.digest), key=recency)])
+
+
+def last_invalidation(facts: Iterable[Fact], now_ms: int) -> Fact | None:
+    """The newest invalidation."""
+    valid = (each for each in facts if each.origin is Origin.INVALIDATION and not each.is_future(now_ms))
+    return max(valid, key=lambda each: each.at_ms, default=None)
+
+
+def recall(facts: Collection[Fact], meaning: Fact | None, now_ms: int) -> Fact | None:
+    """The invalidation that applies to a tag's meaning. Only a later answer ends one; an import does not."""
+    last = last_invalidation(facts, now_ms)
+    return None if last and meaning and meaning.is_answer and meaning.at_ms > last.at_ms else last
+
+
+def _for_best_platform(facts: list[Fact], machine: str) -> list[Fact]:
+    """The facts about those images that suit a machine best. An image of unknown platform suits every machine."""
+    platforms: dict[Digest | None, list[str]] = {}
+    for fact in facts:
+        platforms.setdefault(fact.digest, []).extend(fact.platforms)
+    ranks = {
+        digest: min(
+            (rank for name in names or [machine] if (rank := preference(name, machine)) is not None), default=-1
+        )
+        for digest, names in platforms.items()
+    }
+    best = min((rank for rank in ranks.values() if rank >= 0), default=None)
+    return [fact for fact in facts if ranks[fact.digest] == best]

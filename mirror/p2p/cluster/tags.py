@@ -1,0 +1,221 @@
+"""What nodes gossip about tags, and the kill switch.
+
+This reads all facts about a tag and applies the rule in `mirror.p2p.cluster.tag_precedence`. It also publishes the
+facts that only a running agent knows: fresh answers of a registry, and invalidations. `mirror.p2p.cluster.tag_notes`
+makes them last. Every node repeats the state of the switch, so that it does not depend on the node that set it.
+
+Clocks differ. An answer is compared with this node's clock, within `SKEW_S_MAX`; an invalidation and a switch are dated
+after everything that they have to outrank.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from heapq import nlargest
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.platforms import HERE
+from mirror.core.oci import InvalidReferenceError, Tag, parse_image_name
+from mirror.p2p.cluster.keys import SWITCH_GROUP, Known, SwitchElement, TagElement, TagFact, parse_fact, tag_group
+from mirror.p2p.cluster.tag_precedence import SKEW_S_MAX, Fact, Origin, decide, last_invalidation, recall
+
+if TYPE_CHECKING:
+    from gossip import Node
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Digest, Repository
+
+VERIFIED_S_MAX: Final = 24 * 3600
+"""How long an agent publishes an answer or an invalidation. After that only the notes in stores remain."""
+VERIFIED_MAX: Final = 4096
+"""Verified tags and invalidations of this node; the oldest go first."""
+TIDY_INTERVAL_S: Final = 10.0
+GROUPS_MAX: Final = 4096
+"""Names that are looked at to find some of a kind."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verified:
+    """What another member's registry said of a tag."""
+
+    member: str
+    repository: Repository
+    tag: Tag
+    digest: Digest
+
+
+class ClusterTags:
+    """What this node hears from the others, and tells them; `now` and `at` are in seconds of Unix time."""
+
+    def __init__(self, node: Node, platform: str = HERE) -> None:
+        self._node = node
+        self._platform = platform
+        self._said: dict[tuple[TagFact, bytes], TagElement] = {}  # the oldest comes first
+        self._switch: SwitchElement | None = None
+        self._mirroring, self._seen = True, -1
+
+    def known(self, repository: Repository, tag: Tag, now: float) -> Known:
+        """What this node and the others know of a tag."""
+        return self._known(tag_group(repository, tag), now)
+
+    def knows_image(self, request: Request) -> bool:
+        """Whether a request's tag has a last known image."""
+        tag = request.reference
+        return isinstance(tag, Tag) and self.known(request.repository, tag, time.time()).last is not None
+
+    def tags(self, repository: Repository, now: float) -> list[Tag]:
+        """The tags of a repository that this node and the others know a meaning of, in no order."""
+        prefix = f"{repository}:".encode()
+        tags = []
+        for group in self._node.groups():
+            if group.startswith(prefix) and self._known(group, now).last is not None:
+                with suppress(InvalidReferenceError, UnicodeDecodeError):
+                    tags.append(Tag.parse(group.removeprefix(prefix).decode()))
+        return tags
+
+    def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
+        """Whether a runtime pulled from a registry while agents got no answer from it. Of very many tags, some count.
+
+        This agent has had no answer for `failing_s`. If it never had one (None), the last answer to any agent applies.
+        """
+        prefix = f"{registry}/".encode()
+        groups = islice((each for each in self._node.groups() if each.startswith(prefix)), GROUPS_MAX)
+        facts = [fact for group in groups for fact in self.facts(group, now)]
+        since_ms = (now - (failing_s or 0)) * 1000
+        if failing_s is None:
+            since_ms = max((fact.at_ms for fact in facts if fact.origin is Origin.REGISTRY), default=0)
+        return any(fact.origin is Origin.PULL and fact.at_ms > since_ms for fact in facts)
+
+    def verified_elsewhere(self, most: int) -> list[Verified]:
+        """The tags that other members verified last, and that this node did not; of very many, some are looked at."""
+        found: list[tuple[int, Verified]] = []
+        for group in islice(self._node.groups(), GROUPS_MAX):
+            for key in self._node.keys_in_group(group):
+                element = TagElement.parse(key)
+                if element is None or element.word is not TagFact.VERIFIED or element.digest is None:
+                    continue
+                with suppress(InvalidReferenceError, UnicodeDecodeError):
+                    name = parse_image_name(group.decode())
+                    found += [
+                        (element.at, Verified(member.name, name[0], name[1], element.digest))
+                        for member in self._node.holders(key, 1)
+                        if isinstance(name[1], Tag)
+                    ]
+        return [each for _, each in nlargest(most, found, key=lambda each: each[0])]
+
+    def verified(self, repository: Repository, tag: Tag, digest: Digest, at: float, old_s: float) -> None:
+        """The registry said then what a tag means: let all nodes know, unless one said so in the `old_s` before.
+
+        Each element costs all nodes a message and some memory, so what another node said is enough.
+        """
+        group = tag_group(repository, tag)
+        own = self._said.get((TagFact.VERIFIED, group))
+        if own is not None and own.at > at:  # an answer from another node comes with its age
+            return
+        if self.known(repository, tag, at).fresh(at, old_s) != digest:
+            self._say(TagElement(TagFact.VERIFIED, int(at), digest, group))
+
+    def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
+        """Let no node believe any more what was verified of a tag until now, be it by a clock that is ahead."""
+        answer = self.known(repository, tag, now).answer
+        at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
+        self._say(TagElement(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
+
+    @property
+    def mirroring(self) -> bool:
+        """Whether anything is mirrored, by the kill switch of all nodes."""
+        if self._seen != self._node.group_changes:
+            latest = self._latest_switch()
+            self._mirroring, self._seen = latest is None or latest.mirroring, self._node.group_changes
+        return self._mirroring
+
+    def switch(self, *, on: bool, now: float) -> None:
+        """Throw the kill switch of all nodes."""
+        latest = self._latest_switch()
+        self._take_up(SwitchElement(max(int(now), latest.at + 1 if latest else 0), on))
+
+    async def keep_tidy(self) -> None:
+        """Withdraw what this node said of tags and is of no use any more, for as long as the agent runs."""
+        while True:
+            await asyncio.sleep(TIDY_INTERVAL_S)
+            self.tidy(time.time())
+
+    def tidy(self, now: float) -> None:
+        """Withdraw what is a day old, and what another node knows better; take up the state of the switch.
+
+        Were an outdated meaning left, it would be the last known when the one that knows better goes away.
+        """
+        latest_switch = self._latest_switch()
+        if latest_switch is not None and latest_switch != self._switch:
+            self._take_up(latest_switch)
+        for element in list(self._said.values()):
+            latest = self._known(element.group, now)
+            outdated = element.word is TagFact.VERIFIED and latest.verified != element.digest
+            if outdated or element.at <= now - VERIFIED_S_MAX:
+                self._unsay(element)
+
+    def facts(self, group: bytes, now: float) -> list[Fact]:
+        """All that any node states about the tag of a group."""
+        return self._read(group, now)[0]
+
+    def _read(self, group: bytes, now: float) -> tuple[list[Fact], tuple[int, Digest | None]]:
+        """The facts, and the newest answer that a running agent vouches for."""
+        facts, verified = [], []
+        for key in self._node.keys_in_group(group):
+            if noted := parse_fact(key):
+                facts.append(noted[1])
+            elif (element := TagElement.parse(key)) and (
+                element.word is TagFact.STORED or now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX
+            ):
+                facts.append(element.fact)
+                if element.word is TagFact.VERIFIED:
+                    verified.append((element.at, element.digest))
+        return facts, max(verified, default=(0, None))
+
+    def _known(self, group: bytes, now: float) -> Known:
+        (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
+        meaning, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
+        if meaning is None or meaning.digest != digest:
+            verified_at, digest = 0, None
+        stored = meaning
+        if digest is not None:
+            stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)
+        return Known(
+            digest,
+            verified_at,
+            stored.digest if stored else None,
+            _seconds(invalidation) if invalidation else 0,
+            meaning,
+            tuple(facts),
+            recalled=recall(facts, meaning, now_ms) is not None,
+        )
+
+    def _latest_switch(self) -> SwitchElement | None:
+        states = (SwitchElement.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
+        return max((state for state in states if state), default=None)
+
+    def _take_up(self, state: SwitchElement) -> None:
+        if self._switch is not None:
+            self._node.remove(self._switch.key)
+        self._switch = state
+        self._node.add(state.key)
+
+    def _say(self, element: TagElement) -> None:
+        if before := self._said.get((element.word, element.group)):
+            self._unsay(before)
+        self._said[element.word, element.group] = element
+        self._node.add(element.key)
+        if len(self._said) > VERIFIED_MAX:
+            self._unsay(next(iter(self._said.values())))
+
+    def _unsay(self, element: TagElement) -> None:
+        del self._said[element.word, element.group]
+        self._node.remove(element.key)
+
+
+def _seconds(fact: Fact) -> int:
+    """A fact's date, rounded up."""
+    return -(-fact.at_ms // 1000)

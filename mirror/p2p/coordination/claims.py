@@ -1,0 +1,301 @@
+"""Asking the coordinators of an object, in order of rank, until one answers; and renewing a lease."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Protocol
+
+from gossip import UnansweredError
+from mirror.core.errors import UnavailableError
+from mirror.p2p.coordination.leases import FIRST_S, GRACE_S, RENEW_S, RENEWED_S, Leases
+from mirror.p2p.coordination.messages import (
+    Claim,
+    End,
+    Follow,
+    Lead,
+    Look,
+    Release,
+    Renewal,
+    Scope,
+    Seen,
+    read_question,
+    read_verdict,
+    write,
+)
+from mirror.p2p.peers.deadlines import Deadlines, Waits
+from mirror.p2p.peers.health import Health
+from mirror.p2p.peers.hedging import Patience
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Sequence
+    from contextlib import AbstractAsyncContextManager
+    from typing import Any
+
+    from mirror.p2p.cluster.rendezvous import Roster
+    from mirror.p2p.coordination.messages import Question, Small, Verdict
+    from mirror.p2p.coordination.pace import Pace
+    from mirror.p2p.peers.deadlines import Deadline
+
+SILENT_TRIES_MAX: Final = 60
+"""How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
+YOUNG_S: Final = 5.0
+"""For so long after its start, a coordinator waits for a leader to show up before it grants a lease."""
+_PING: Final = Release(Scope.CLUSTER, "", End.LOST)
+"""A question that changes nothing, and that every release answers."""
+
+log = logging.getLogger("mirror.herd.claims")
+
+
+class Members(Protocol):
+    """The other members, asked over gossip."""
+
+    async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
+        """Return a member's answer. Raises `gossip.UnansweredError`."""
+        ...
+
+
+class Coordinator:
+    """Answers the questions that other members send to this node as a coordinator or as an uploader."""
+
+    def __init__(
+        self, alive: Callable[[str], bool], pace: Pace, clock: Callable[[], float], health: Health | None = None
+    ) -> None:
+        started_at, allowance_s = clock(), (health or Health()).allowance_s
+        self._pace = pace
+        self._clock = clock
+        self._leases = Leases(alive, lambda: clock() - started_at < YOUNG_S, lambda: allowance_s(clock()))
+
+    def answer(self, member: str, payload: bytes) -> bytes:
+        """Answer a member's question. Raises ValueError if it is invalid."""
+        question = read_question(payload)
+        if isinstance(question, Look):
+            return write(Seen(self._pace.too_slow(question)))
+        return write(self._leases.answer(member, question, self._clock()))
+
+    def leaders(self, object_name: str) -> list[str]:
+        """The leaders of an object, as far as this node coordinates it."""
+        return self._leases.leaders(object_name)
+
+
+class Claims:
+    """How this node claims, renews and releases. Closed by `aclose`.
+
+    `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`), and `until_unreachable` raises
+    `UnavailableError` when it accepts no connection. `late` gets the members whose answer is late, and those that may
+    be asked next. `deadlines` limits the waits, and its `health` is told which coordinators are silent.
+    """
+
+    def __init__(
+        self,
+        members: Members,
+        roster: Callable[[], Roster],
+        closed_s: Callable[[str], float] = lambda _name: 0.0,
+        late: Callable[[list[str]], None] = lambda _names: None,
+        until_unreachable: Callable[[str], AbstractAsyncContextManager[None]] = lambda _name: nullcontext(),
+        *,
+        deadlines: Deadlines | None = None,
+    ) -> None:
+        self._members = members
+        self.roster = roster
+        self.closed_s = closed_s
+        self._late = late
+        self._until_unreachable = until_unreachable
+        self._answers = Patience()
+        self._deadlines = deadlines or Deadlines(Health())
+        self._health = self._deadlines.health
+        self._timing = self._health.timing
+        self._waits = Waits(lambda name: f"{name} did not answer another question")
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
+
+    async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
+        """The verdict of the first coordinator that answers. If none does in two rounds, lead without a lease.
+
+        A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more. In a
+        crowd it also allows for the claims of all other nodes, which may be waiting at the same coordinator.
+        """
+        if releasing := self._releasing.get((claim.scope, claim.object)):
+            # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
+            await asyncio.wait([releasing])
+        began, ranked = _now() - claim.waited_s, self._coordinators(claim)
+        queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
+        first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
+        if patient and left_s > 0 and not self.closed_s(first):
+            with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, [] if claim.crowd else ranked):
+                return await self._ask_or_report(first, claim, left_s)
+        for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
+            ranked = self._coordinators(claim)
+            # A leader that a silent coordinator chose has had this long to renew at the next in rank.
+            told_s = min(self._silent_s(ranked[0]), GRACE_S)
+            left = list(ranked)
+            while left:
+                # Choose anew each time: during the last wait, the others were probed.
+                name = min(left, key=lambda name: self._silent_s(name) > 0)
+                left.remove(name)
+                claim = replace(claim, second=name != ranked[0], waited_s=max(_now() - began, told_s))
+                with suppress(UnansweredError, UnavailableError), self._probe_if_late(name, ranked):
+                    return await ask(name, claim)
+        return Lead(escape=True)
+
+    async def look(self, member: str, look: Look) -> bool | None:
+        """Whether an uploader says that it is too slow; None if it does not answer."""
+        try:
+            # An uploader that still sends is alive, and its answer waits in the same queues as its bytes.
+            seen = await self._ask(member, look, self._timing.busy_answer_s if look.rate else self._timing.answer_s)
+        except UnansweredError:
+            return None
+        return seen.slow if isinstance(seen, Seen) else None
+
+    def hold(self, scope: Scope, object_name: str, offset: int) -> Lease:
+        """A lease that was just granted, renewed from now on."""
+        return Lease(self, scope, object_name, offset)
+
+    def release(self, release: Release, *, renewed: bool = False) -> None:
+        """End a lease. A later claim arrives after the release.
+
+        A lease that was never `renewed` is known only to the coordinator that granted it: the first, unless silent.
+        """
+        key, ranked = (release.scope, release.object), self._coordinators(release)
+        names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
+        task = self._releasing[key] = self.spawn(self.tell(release, names))
+        task.add_done_callback(lambda done: self._releasing.get(key) is done and self._releasing.pop(key))
+
+    async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
+        """Send to these members, by default to the coordinator and all that would replace it.
+
+        Returns the other leader that the first of them to answer knows, or "". If the others counted as well, two
+        leaders could each give way to the other.
+        """
+        names = names or self._coordinators(word)
+        # The next renewal waits for this one, so a dead coordinator must not hold it up until the lease expires.
+        asking = (self._ask(name, word, self._timing.answer_s, RENEWED_S / 2) for name in names)
+        verdicts = await asyncio.gather(*asking, return_exceptions=True)
+        first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
+        return first.leader if isinstance(first, Follow) else ""
+
+    def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Run a coroutine in the background, at most until `aclose`."""
+        task = asyncio.create_task(telling)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def aclose(self) -> None:
+        """Stop renewing. The leases that this node holds then expire."""
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _ask(
+        self, name: str, question: Question | Look, answer_s: float, limit_s: float | None = None
+    ) -> Verdict:
+        """Wait `answer_s` and the allowance for this agent's lag, at most `limit_s`. Raises `UnansweredError`."""
+        began, limit_s = _now(), limit_s or answer_s + self._timing.allowance_s_max
+        try:
+            async with self._deadlines.timeout(answer_s):
+                verdict = read_verdict(await self._members.ask(name, write(question), limit_s))
+        except (TimeoutError, UnansweredError, ValueError) as error:
+            log.debug("no answer from %s about %s after %.1f s: %r", name, question.object, _now() - began, error)
+            raise UnansweredError(name) from error
+        if name != self.roster().me.name:
+            self._answers.note(_now() - began)
+        return verdict
+
+    async def _ask_or_report(self, name: str, question: Question, answer_s: float) -> Verdict:
+        """The same, but report a silent member. Raises `UnavailableError` as soon as it turns out to be unreachable."""
+        try:
+            async with self._until_unreachable(name):
+                return await self._ask(name, question, answer_s)
+        except UnansweredError:
+            if not self._health.silent_s(name, _now()):
+                self.spawn(self._ping_until_answered(name))
+            self._health.unanswered(name, _now() - answer_s)
+            raise
+
+    async def _ask_briefly(self, name: str, question: Question) -> Verdict:
+        """The same for `answer_s`. If the member is silent, all that wait for it move on together.
+
+        They do not if it has answered one of them meanwhile: then only this answer was lost.
+        """
+        async with self._waits.of(name):
+            together = self._waits.by_name[name]
+            try:
+                verdict = await self._ask_or_report(name, question, self._timing.answer_s)
+            except UnansweredError:
+                if self._waits.by_name.get(name) is together:
+                    self._waits.end(name)
+                raise
+            self._waits.by_name.pop(name, None)
+            return verdict
+
+    def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
+        """If one coordinator's answer is late, probe all of them, so that a pull waits for them only once.
+
+        A crowd names no `ranked` ones at first: its questions would double the queue that makes the answer late.
+        """
+
+        def probe() -> None:
+            others = [name for name in ranked if name != self.roster().me.name]
+            self._late([late, *(name for name in others if name != late)])
+            for name in others:
+                if not self._health.silent_s(name, _now()) and name not in self._waits.by_name:
+                    self.spawn(self._ping(name))
+
+        timing = self._timing
+        late_s = min(max(timing.late_factor * self._answers.usual_s, timing.answer_s / 5), timing.answer_s / 2)
+        return self._deadlines.after(late_s, probe)
+
+    async def _ping(self, name: str) -> None:
+        with suppress(UnansweredError, UnavailableError):
+            await self._ask_briefly(name, _PING)
+
+    async def _ping_until_answered(self, name: str) -> None:
+        for _ in range(SILENT_TRIES_MAX):
+            with suppress(UnansweredError):
+                await self._ask(name, _PING, self._timing.busy_answer_s)
+                break
+            await asyncio.sleep(self._timing.reask_s - self._timing.busy_answer_s)
+        self._health.answers_again(name)
+
+    def _silent_s(self, name: str) -> float:
+        """For how long a member has been silent as a coordinator, or down as a peer; 0 if it answers."""
+        return max(self._health.silent_s(name, _now()), self.closed_s(name))
+
+    def _coordinators(self, question: Question) -> list[str]:
+        roster, key = self.roster(), question.object.encode()
+        return roster.in_zone(key) if question.scope is Scope.ZONE else roster.in_cluster(key)
+
+
+class Lease:
+    """The right to lead. `progress` returns the offset that has been reached; the download replaces it."""
+
+    def __init__(self, claims: Claims, scope: Scope, object_name: str, offset: int) -> None:
+        self.progress: Callable[[], int] = lambda: offset
+        self.rival = ""
+        """Another node that leads too, according to the last renewal."""
+        self._claims = claims
+        self._scope = scope
+        self._object = object_name
+        self._renewed = False
+        self._renewing = claims.spawn(self._renew())
+
+    def end(self, end: End, small: Small | None = None, *, retry_s: float = 0.0, registry: bool = False) -> None:
+        """Release the lease. Later calls do nothing. See `Release` for the arguments."""
+        if not self._renewing.cancelling() and not self._renewing.done():
+            self._renewing.cancel()
+            release = Release(self._scope, self._object, end, retry_s, small, registry)
+            self._claims.release(release, renewed=self._renewed)
+
+    async def _renew(self) -> None:
+        await asyncio.sleep(FIRST_S)
+        self._renewed = True
+        while True:
+            self.rival = await self._claims.tell(Renewal(self._scope, self._object, self.progress()))
+            await asyncio.sleep(RENEW_S)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,73 @@
+"""The leases of a blob that this node leads: they report its progress, and end when its response does.
+
+A small object is handed to the coordinators, which serve it to other nodes themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING
+
+from mirror.core.content.source import MemoryBody, ObservedBody
+from mirror.core.oci import SMALL_BYTES_MAX
+from mirror.p2p.coordination.messages import End, Small
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from mirror.core.content.source import Body, Content
+    from mirror.p2p.coordination.claims import Lease
+
+
+def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: bool = True) -> Content:
+    """Tie `leases` to `content`, which starts at `offset`.
+
+    A private object is never handed over, because a coordinator serves it to any member that asks.
+    """
+    if leases:
+        body, size = content.body, content.descriptor.size
+        content.unshared = partial(_end, leases, End.LOST)
+        content.only_reader = False  # others were told to follow
+        if not isinstance(body, MemoryBody) or len(body.data) != size:
+            content.body = _LedBody(body, leases, offset, size)
+            if content.successor is not None:
+                content.successor = partial(content.body.hand_over, content.successor)
+        elif hands_over and size <= SMALL_BYTES_MAX:
+            _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
+        else:
+            asyncio.get_running_loop().call_soon(_end, leases, End.DONE)  # unless it is `unshared` by then
+    return content
+
+
+class _LedBody(ObservedBody):
+    """A body whose progress the leases report, also in the middle of a piece."""
+
+    def __init__(self, body: Body, leases: Sequence[Lease], offset: int, size: int | None) -> None:
+        super().__init__(body)
+        self._leases = leases
+        self._size = size
+        self._offset = offset
+        for lease in leases:
+            lease.progress = self._progress
+
+    async def hand_over(self, successor: Callable[[int], Awaitable[Content | None]], position: int) -> Content | None:
+        """A `Content.successor` that takes the leases along: this node's followers keep following it."""
+        rest = await successor(position)
+        if rest is None:
+            return None
+        leases, self._leases = self._leases, ()
+        return led(rest, leases, position)
+
+    async def aclose(self) -> None:
+        """Release the source, and the leases."""
+        _end(self._leases, End.DONE if self._progress() == self._size else End.LOST)
+        await super().aclose()
+
+    def _progress(self) -> int:
+        return self._offset + self.taken
+
+
+def _end(leases: Sequence[Lease], end: End, small: Small | None = None) -> None:
+    for lease in leases:
+        lease.end(end, small)

@@ -1,0 +1,294 @@
+"""The questions to coordinators and their answers: JSON, carried by gossip.
+
+Whatever a member sends is read into these types, or refused with a ValueError.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from dataclasses import dataclass, fields
+from enum import StrEnum
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn, get_type_hints
+
+import orjson
+
+from mirror.core.oci import SMALL_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+NAME_CHARACTERS_MAX: Final = 4096
+NAMES_MAX: Final = 256
+"""How many members one message can name."""
+
+
+class Scope(StrEnum):
+    """The nodes for which a leader fetches."""
+
+    ZONE = "zone"
+    CLUSTER = "cluster"
+
+
+class End(StrEnum):
+    """How a lease ends."""
+
+    DONE = "done"
+    """The leader has the whole object, and keeps serving it."""
+    LOST = "lost"
+    """The leader or its source failed half-way. Another node may try at once."""
+    REFUSED = "refused"
+    """The registry refused the leader's client. That says nothing about other clients."""
+    CLOSED = "closed"
+    """The registry is rate limiting (429), or is out of order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Small:
+    """A whole small object, or a resolved tag with its age in seconds.
+
+    Content that has a digest never gets stale, so its age starts when the coordinator receives it.
+    """
+
+    media_type: str
+    data: bytes
+    age_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """Asks for the lease of `object` (registry and digest in one string), of which the sender has `offset` bytes.
+
+    `lost` names members that broke off or do not answer, `absent` those that neither have nor fetch the object, and
+    `barren` a leader that answers but has no bytes to send. `known` says that the client has credentials, `waited_s`
+    how long it has waited, and `second` that the coordinator before this one did not answer. `age_max_s` limits the age
+    of a small object. `got` says that the sender leads its zone and has received the first bytes. `crowd` says that
+    its zone is too large for all nodes to ask the leader (`mirror.p2p.coordination.referrals`). `slow` names a leader
+    whose lease the sender takes over, if that leader has fewer than `slow_below` bytes
+    (`mirror.p2p.coordination.overtaking`).
+    """
+
+    scope: Scope
+    object: str
+    offset: int = 0
+    lost: tuple[str, ...] = ()
+    absent: tuple[str, ...] = ()
+    known: bool = False
+    waited_s: float = 0.0
+    second: bool = False
+    age_max_s: float = 60.0
+    barren: tuple[str, ...] = ()
+    got: bool = False
+    crowd: bool = False
+    slow: str = ""
+    slow_below: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal:
+    """The sender still leads, and has reached `offset`. The answer is `Follow` if another node leads too."""
+
+    scope: Scope
+    object: str
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """The sender no longer leads.
+
+    `retry_s` is how long not to ask the registry (0: it did not answer at all). With `registry`, that applies to all of
+    its objects.
+    """
+
+    scope: Scope
+    object: str
+    end: End
+    retry_s: float = 0.0
+    small: Small | None = None
+    registry: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """Asks the uploader of an object whether it is too slow at `rate` bytes a second (`mirror.p2p.peers.health`).
+
+    The downloader has reached `position`, and `pace` is the rate of its recent downloads.
+    """
+
+    object: str
+    position: int
+    rate: float
+    pace: float
+
+
+Question = Claim | Renewal | Release
+"""To a coordinator."""
+
+
+@dataclass(frozen=True, slots=True)
+class Lead:
+    """Fetch from the registry, or with a zone's lease from outside the zone. An `escape` has no lease or followers."""
+
+    escape: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Follow:
+    """This member leads, or it follows and the sender is `referred` to it. If it is full, it names its downloaders.
+
+    `progress` says that the leader is receiving bytes that the sender lacks, or has them all.
+    """
+
+    leader: str
+    progress: bool = False
+    referred: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Ask again after so many seconds."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The registry refused other clients. Check with a HEAD that it authorizes yours, and then claim again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Closed:
+    """Do not ask the registry for so many seconds: for this object, or with `registry` for any."""
+
+    seconds: float
+    registry: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """The object itself."""
+
+    small: Small
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """The answer to `Look`."""
+
+    slow: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Noted:
+    """The answer to a renewal or a release."""
+
+
+@dataclass(slots=True)
+class Part:
+    """A member's part in an object's rollout, for display (`mirror.p2p.coordination.rollout_view`). It is not a
+    verdict.
+
+    `taking`: it has `done` bytes so far, from the member `giver` ("": the registry), or in pieces from the members
+    `in_pieces`. `held`: it has all bytes. `size` is 0 while it is unknown.
+    `readers` download from it, and `leaders` lead, as far as it coordinates the object.
+    `givers` are the origins of bytes that its runtime has received and not committed, and `relays` passed those on.
+    `backed`: it serves older bytes from its runtime's file, so a reader may be late or slow at any size.
+    """
+
+    taking: bool = False
+    held: bool = False
+    giver: str = ""
+    done: int = 0
+    size: int = 0
+    readers: tuple[str, ...] = ()
+    leaders: tuple[str, ...] = ()
+    givers: tuple[str, ...] = ()
+    relays: tuple[str, ...] = ()
+    in_pieces: tuple[str, ...] = ()
+    backed: bool = False
+
+
+Verdict = Lead | Follow | Wait | Probe | Closed | Given | Seen | Noted
+
+_QUESTIONS: Final = {kind.__name__: kind for kind in (Claim, Renewal, Release, Look)}
+_VERDICTS: Final = {kind.__name__: kind for kind in (Lead, Follow, Wait, Probe, Closed, Given, Seen, Noted)}
+
+
+def write(message: Question | Look | Verdict) -> bytes:
+    """A message as bytes."""
+    return orjson.dumps([type(message).__name__, message], default=_bytes_out)
+
+
+def read_question(data: bytes) -> Question | Look:
+    """Read what a member asks. Raises ValueError."""
+    question: Question | Look = _read(data, _QUESTIONS)
+    return question
+
+
+def read_verdict(data: bytes) -> Verdict:
+    """Read what a coordinator answers. Raises ValueError."""
+    verdict: Verdict = _read(data, _VERDICTS)
+    return verdict
+
+
+def read_part(data: bytes) -> Part:
+    """Read a member's part in a herd. Raises ValueError."""
+    part: Part = _read_as(Part, orjson.loads(data))
+    return part
+
+
+def _bytes_out(value: object) -> str:
+    assert isinstance(value, bytes)
+    return b64encode(value).decode()
+
+
+def _read(data: bytes, kinds: dict[str, Any]) -> Any:
+    document = orjson.loads(data)
+    if not (isinstance(document, list) and len(document) == 2 and isinstance(document[0], str)):
+        raise ValueError("not a word of the herd's")
+    if document[0] not in kinds:
+        raise ValueError(f"an unknown word: {document[0][:40]!r}")
+    return _read_as(kinds[document[0]], document[1])
+
+
+def _read_as(kind: Any, value: object) -> Any:
+    """The value as a dataclass; fields that are not known are ignored."""
+    if not isinstance(value, dict):
+        raise ValueError(f"{kind.__name__} is an object")
+    read = {name: field(value[name]) for name, field in _readers(kind) if name in value}
+    try:
+        return kind(**read)
+    except TypeError:
+        raise ValueError(f"a {kind.__name__} lacks a field") from None
+
+
+@cache
+def _readers(kind: Any) -> list[tuple[str, Callable[[Any], Any]]]:
+    """The function that reads each field of a dataclass."""
+    hints = get_type_hints(kind)
+    return [(each.name, _FIELDS[hints[each.name]]) for each in fields(kind)]
+
+
+def _refuse() -> NoReturn:
+    raise ValueError("a value that is not allowed")
+
+
+def _text(value: Any, characters_max: int = NAME_CHARACTERS_MAX) -> str:
+    return value if isinstance(value, str) and len(value) <= characters_max else _refuse()
+
+
+_FIELDS: Final[Mapping[Any, Callable[[Any], Any]]] = {
+    Small: partial(_read_as, Small),
+    Small | None: lambda value: None if value is None else _read_as(Small, value),
+    Scope: Scope,
+    End: End,
+    bool: lambda value: value if isinstance(value, bool) else _refuse(),
+    int: lambda value: value if type(value) is int and 0 <= value < 2**63 else _refuse(),
+    float: lambda value: float(value) if type(value) in (int, float) and 0 <= value < 1e12 else _refuse(),
+    str: _text,
+    bytes: lambda value: b64decode(_text(value, 2 * SMALL_BYTES_MAX), validate=True),
+    tuple[str, ...]: lambda value: (
+        tuple(map(_text, value)) if isinstance(value, list) and len(value) <= NAMES_MAX else _refuse()
+    ),
+}

@@ -1,0 +1,669 @@
+"""Where the next bytes of a blob come from: a holder, the leader, or the registry.
+
+`Plan` is a state machine without I/O, and `Plan.handle` is its whole transition table. It takes an event and the time,
+and returns actions. The last action of a list leads to the next event. `mirror.p2p.coordination.source` carries the
+actions out, in the agent and in the simulation alike.
+
+A round without trouble is WAITING, SEEKING (ask the holders), CLAIMING (ask the coordinator), and then LEADING or
+FOLLOWING. A round that finds nothing ends in WAITING again. After `Timing.hold_s` the plan falls back to the registry.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.trace import What
+from mirror.core.errors import (
+    FullError,
+    LeftBehindError,
+    NotFoundError,
+    NotYetError,
+    OverQuotaError,
+    RefusedError,
+    SourceError,
+    UnavailableError,
+)
+from mirror.p2p.coordination.leases import PATIENCE_S, RENEW_S, STARVED_S
+from mirror.p2p.coordination.messages import (
+    NAMES_MAX,
+    Claim,
+    Closed,
+    End,
+    Follow,
+    Given,
+    Lead,
+    Probe,
+    Release,
+    Scope,
+    Wait,
+)
+from mirror.p2p.peers.upload_slots import OVERTAKING_WAIT_S, goes_in_chains
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Callable, Iterable, Sequence
+
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.cluster.rendezvous import Roster
+    from mirror.p2p.coordination.messages import Small, Verdict
+    from mirror.p2p.peers.ranking import Search
+
+SWITCH_BYTES_MIN: Final = 8_000_000
+"""A node leaves the registry for a peer only if more than this is left. Less is not worth the pause."""
+SWITCH_TRIES_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """Every duration of a plan, in seconds. Those of the coordinator are in `mirror.p2p.coordination.leases`."""
+
+    hold_s: float = 15.0
+    """After this, the node asks the registry whatever the coordinator says. That leaves the registry 10 s before the
+    client is sent elsewhere (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
+    progress_hold_s: float = 21.0
+    """The same while the blob is spreading in the zone. A blob in pieces is not bound by this: it counts as queued."""
+    patience_s: float = PATIENCE_S
+    """How long a client waits for a busy peer, or for the end of a rate limit."""
+    out_of_order_s: float = 6.0
+    """How long a client waits for a registry that answers with errors. Most such outages are short."""
+    starved_s: float = STARVED_S
+    """How long a node gets nothing in its zone before it looks in other zones."""
+    promised_s: float = 9.0
+    """The same while a node of the zone has the blob or leads, but has no free slot or no bytes yet."""
+    zones_barren_s: float = 11.0
+    """With several zones, a node reports no sooner that the cluster's leader has no bytes. A successor would wait just
+    as long for a registry that is only slow."""
+    renew_s: float = RENEW_S
+    """How often the leader of a zone checks that it still leads, until it has a source."""
+    referred_s: float = 0.02
+    referred_s_max: float = 8.0
+    """A referred node claims again only after this long for each node of its zone, or when its source fails. Otherwise
+    the waiting nodes of a large zone would keep a busy coordinator from reading the leader's renewals."""
+    lost_s: float = 2.0
+    """How long a peer that broke off is not asked again, if it can be reached."""
+    pause_s: float = 0.1
+    """The mean pause after a round that found nothing. A tenth of the time waited is added, up to `pause_s_max`."""
+    pause_s_max: float = 0.5
+    switch_s: float = 3.0
+    """How long a peer may take to start serving a node that leaves the registry. Nothing is read meanwhile."""
+    switch_pause_s: float = 5.0
+    """The pause between two such tries: in the first seconds of a rollout all slots are taken."""
+
+
+TIMING: Final = Timing()
+
+
+class State(Enum):
+    """What a plan is waiting for."""
+
+    WAITING = auto()
+    """The next round."""
+    RENEWING = auto()
+    """The zone's coordinator, which says whether this node still leads the zone."""
+    SEEKING = auto()
+    """The holders."""
+    CLAIMING = auto()
+    """A coordinator's verdict."""
+    FOLLOWING = auto()
+    """The leader, or a follower that the leader names."""
+    STAYING = auto()
+    """The next try at the follower that this node was referred to, without a new claim."""
+    CONFIRMING = auto()
+    """The zone's coordinator, while a peer's response is open: only one leader of a zone may accept one."""
+    PROBING = auto()
+    """The registry, which refused another client and is asked by HEAD whether it accepts this one."""
+    LEADING = auto()
+    """The registry, with the lease."""
+    FALLBACK = auto()
+    """The registry, without the lease."""
+    FETCHING = auto()
+    """A reason to leave the registry, whose bytes are coming."""
+    SWITCHING = auto()
+    """The peer that may replace the registry. The connection to the registry stays open meanwhile."""
+    DONE = auto()
+    FAILED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """The blob and its request. `name` is the blob's name in claims."""
+
+    name: str
+    digest: Digest
+    has_credentials: bool = False
+    is_small: bool = False
+    """A node has all of it or nothing."""
+    is_public: bool = True
+    """Coordinators may hand it to any member that asks."""
+    in_pieces: bool = False
+    lost: frozenset[str] = frozenset()
+    """The peers that have failed this request already. Those in `slow` were only too slow."""
+    slow: frozenset[str] = frozenset()
+    starved: bool = False
+    """The request has waited for pieces in vain, so the leader's progress says nothing about the zone's."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """What this node knows at the moment. None of these blocks or changes anything."""
+
+    roster: Callable[[], Roster]
+    holders: Callable[[], Sequence[Holder]]
+    member: Callable[[str], Holder | None]
+    closed_s: Callable[[str], float]
+    """For how long a member has been unreachable; 0 if it is not."""
+    is_dead: Callable[[str], bool]
+    """Whether a member cannot serve this node, however healthy it looks to others."""
+    rate_limit_s: Callable[[], float]
+    """For how much longer the registry must not be asked for this kind of object."""
+    have: Callable[[], int]
+    """How many bytes this node has from the first on. Pieces may arrive while the plan runs."""
+    gets_pieces: Callable[[], bool] = bool
+    """Whether any has begun to arrive since the plan started."""
+
+
+# Events. A coordinator's `Verdict` is one too.
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The plan starts, or its pause is over."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeersAnswered:
+    """The response of `holder` is open; if that is None, no peer served. `search` says who failed, and how."""
+
+    search: Search
+    holder: str | None = None
+    error: UnavailableError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryAnswered:
+    """The registry's response is open, or the probe succeeded, unless there is an `error`."""
+
+    error: SourceError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TimedOut:
+    """No coordinator answered in the time that was left."""
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The registry has `left` more bytes to send. `rival` leads as well, says the coordinator, and can be followed."""
+
+    left: int
+    rival: str = ""
+
+
+# Actions. A `Release` is one too. The first five end a list, and are answered by an event.
+
+
+@dataclass(frozen=True, slots=True)
+class Sleep:
+    """Pause."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class AskPeers:
+    """Open the blob at one of `holders`, or at a peer that they name; see `mirror.p2p.peers.ranking.Search`."""
+
+    holders: Sequence[Holder]
+    timeout_s: float
+    zone: str | None = None
+    waited_s: float = 0.0
+    progress: bool = False
+    referred: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AskCoordinator:
+    """Send a claim."""
+
+    claim: Claim
+    timeout_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class OpenRegistry:
+    """Open the rest of the blob at the registry."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeRegistry:
+    """Ask the registry by HEAD."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """Renew this lease from now on."""
+
+    scope: Scope
+
+
+@dataclass(frozen=True, slots=True)
+class Discard:
+    """Close the peer's response."""
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimited:
+    """Keep this node's requests for this kind of object (manifests or blobs) away from the registry for so long."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """Add a step to the request's trace."""
+
+    what: What
+    origin: str
+    holder: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Serve:
+    """The coordinator sent the object itself, and its digest is right."""
+
+    small: Small
+
+
+@dataclass(frozen=True, slots=True)
+class Fail:
+    """Raise this error."""
+
+    error: SourceError
+
+
+if TYPE_CHECKING:
+    Event = Tick | PeersAnswered | RegistryAnswered | TimedOut | Progress | Verdict
+    Question = Sleep | AskPeers | AskCoordinator | OpenRegistry | ProbeRegistry
+    Action = Question | Hold | Release | Discard | RateLimited | Note | Serve | Fail
+
+
+class Plan:
+    """One search for a source of one blob. It starts with a `Tick`."""
+
+    def __init__(self, wanted: Wanted, view: View, now: float, rng: random.Random, timing: Timing = TIMING) -> None:
+        self.state = State.WAITING
+        self._wanted = wanted
+        self._view = view
+        self._rng = rng
+        self._timing = timing
+        self._begun_at = now
+        self._waited_s = 0.0
+        self._idle_s = 0.0  # the part of that in which no node had anything to serve
+        self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0), set(wanted.slow))
+        self._leases: list[Scope] = []
+        self._renewed_s = 0.0  # when this node last heard that it leads its zone
+        self._scope = Scope.CLUSTER  # where this round looks
+        self._left_zone = False  # the zone's coordinator let it go
+        self._is_authorized = wanted.has_credentials
+        self._failure: UnavailableError | None = None
+        self._verdict = Follow("")  # the one that this round follows
+        self._verdict_s = 0.0
+        self._asked_s = 0.0
+        self._hold_s = timing.hold_s
+        self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
+        self._old_holders: frozenset[str] = frozenset()
+        self._switch_tries = SWITCH_TRIES_MAX
+        self._switch_after_s = 0.0
+        self._switching_to: Sequence[Holder] = ()
+
+    def handle(self, event: Event, now: float) -> list[Action]:  # noqa: C901, PLR0911, PLR0912, PLR0915 - the table
+        """Move to the next state, and return what to do. The first row that matches applies."""
+        self._waited_s = now - self._begun_at
+        self._learn(event)
+        timing, view = self._timing, self._view
+        match self.state, event:
+            # Pieces began to arrive after the last round had ended.
+            case (State.WAITING, Tick()) | (State.CLAIMING, TimedOut() | Lead(escape=True)) if self._gets_pieces():
+                self._hold_s = max(self._hold_s, self._waited_s + timing.switch_s)
+                return self._follow(replace(self._verdict, progress=True))
+            case State.WAITING, Tick() if not self._left_s():
+                return self._fall_back()
+            case State.WAITING, Tick() if self._leads_zone() and self._waited_s - self._renewed_s >= timing.renew_s:
+                return self._claim(State.RENEWING, Scope.ZONE)
+            case State.WAITING, Tick():
+                return self._seek()
+
+            # A zone's leader that gets nothing for some seconds is replaced.
+            case State.RENEWING, Lead(escape=True):
+                return [*self._leave_zone(), *self._seek()]
+            case State.RENEWING, Lead() | Wait() | TimedOut():
+                return self._seek()
+            case State.RENEWING, _:
+                return [*self._step_down(), *self._seek()]
+
+            case State.SEEKING | State.FOLLOWING, PeersAnswered(holder=str()) if self._leads_zone():
+                return self._claim(State.CONFIRMING, Scope.ZONE)
+            case State.SEEKING | State.FOLLOWING, PeersAnswered(holder=str()):
+                return self._accept()
+            # Prefer a busy or slow holder to the registry.
+            case State.SEEKING, PeersAnswered() if self._peers.soon and self._waited_s < timing.patience_s:
+                return self._pause()
+            case State.SEEKING, PeersAnswered() if (seconds := view.rate_limit_s()) > 0:
+                return self._back_off(seconds, rate_limited=True)
+            case State.SEEKING, PeersAnswered():
+                return self._claim(State.CLAIMING, self._scope)
+            case State.FOLLOWING, PeersAnswered() if self._stays_referred():
+                return self._enter(State.STAYING, Sleep(pause_s(self._waited_s, self._rng, timing)))
+            case State.STAYING, Tick():
+                return self._follow(self._verdict)
+            case State.FOLLOWING, PeersAnswered():
+                return self._pause()
+
+            case State.CONFIRMING, Lead(escape=True):
+                return [*self._leave_zone(), *self._accept()]
+            case State.CONFIRMING, Lead() | Wait() | TimedOut():
+                return self._accept()
+            case State.CONFIRMING, _:
+                return [Discard(), *self._step_down(), *self._pause()]
+
+            case State.CLAIMING, Lead(escape=True) if self._scope is Scope.ZONE:
+                return [*self._leave_zone(), *self._sleep(0.0)]
+            case State.CLAIMING, Lead() if self._scope is Scope.ZONE:
+                return self._lead_zone()
+            case State.CLAIMING, Lead(escape=True) | TimedOut():
+                return self._fall_back()
+            case State.CLAIMING, Lead():
+                return self._lead()
+            case State.CLAIMING, Follow(leader, referred=False) if view.is_dead(leader):
+                return self._fall_back()
+            case State.CLAIMING, Follow() as verdict:
+                return self._follow(verdict)
+            case State.CLAIMING, Wait(seconds):
+                self._peers.promised = True
+                return self._sleep(min(seconds * self._rng.uniform(0.9, 1.1), self._left_s()))
+            case State.CLAIMING, Probe():
+                return self._enter(State.PROBING, ProbeRegistry())
+            case State.CLAIMING, Given() if not self._wanted.is_public:
+                return self._fall_back()
+            case State.CLAIMING, Given(small) if self._wanted.digest.matches(small.data):
+                return self._enter(State.DONE, Serve(small))
+            case State.CLAIMING, Given():
+                return [Note(What.CORRUPT, "peer"), *self._pause()]
+            case State.CLAIMING, Closed(seconds, registry):
+                return self._back_off(seconds, rate_limited=registry)
+            case State.CLAIMING, _:
+                return self._fail(End.LOST, UnavailableError("the coordinator's answer does not fit the claim"))
+
+            case State.PROBING, RegistryAnswered(None):
+                self._is_authorized = True
+                return self._sleep(0.0)
+            case State.LEADING | State.FALLBACK, RegistryAnswered(None):
+                self._old_holders = frozenset(holder.target.name for holder in view.holders())
+                return self._enter(State.FETCHING)
+            # A refusal belongs to this client's credentials, so the next node asks with its own.
+            case _, RegistryAnswered(RefusedError() as refusal):
+                return self._fail(End.REFUSED, refusal)
+            # A peer that did not answer may have had the blob, so it must not be called unknown.
+            case _, RegistryAnswered(NotFoundError() as unknown):
+                return self._fail(End.REFUSED, self._failure or unknown)
+            case State.LEADING | State.FALLBACK, RegistryAnswered(UnavailableError() as error) if error.retry_s:
+                self._failure = error
+                return self._back_off(error.retry_s, rate_limited=isinstance(error, OverQuotaError))
+            case State.LEADING | State.FALLBACK, RegistryAnswered(UnavailableError() as error):
+                return self._fail(End.CLOSED, error)
+            case _, RegistryAnswered(SourceError() as other):
+                return self._fail(End.LOST, other)
+
+            # Two nodes lead when a coordinator was late, or when the first is slow or had dropped the blob's start.
+            case State.FETCHING, Progress(left) if left <= SWITCH_BYTES_MIN or not self._may_switch():
+                return []
+            case State.FETCHING, Progress() if holders := self._new_holders():
+                return self._switch(holders)
+            case State.FETCHING, Progress(rival=rival) if not rival or view.closed_s(rival):
+                return []
+            # A stream would share the rival's link with all the pieces that it serves, so start a new plan.
+            case State.FETCHING, Progress(rival=rival) if self._wanted.in_pieces:
+                return self._enter(State.FAILED, Fail(LeftBehindError(f"{rival} fetches the blob as well")))
+            case State.FETCHING, Progress(rival=rival):
+                return self._switch([member] if (member := view.member(rival)) else [])
+            case State.SWITCHING, PeersAnswered(holder=str() as holder):
+                released = self._release([Scope.CLUSTER], End.LOST)
+                return self._enter(State.DONE, *released, Note(What.FOLLOWED, "peer", holder))
+            # The followers of a node that overtook this one still have this one in their lineage, and refuse it.
+            case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
+                return self._switch(self._switching_to, OVERTAKING_WAIT_S)
+            case State.SWITCHING, PeersAnswered():
+                self._switch_after_s = self._waited_s + timing.switch_pause_s
+                return self._enter(State.FETCHING)
+        raise AssertionError(f"{event} cannot happen in {self.state}")
+
+    # What an event says, whichever row applies.
+
+    def _learn(self, event: Event) -> None:
+        peers = self._peers
+        match self.state, event:
+            case State.WAITING, Tick():
+                peers.refresh(self._view.closed_s, self._waited_s, self._timing.lost_s)
+                # A connection that a firewall has cut looks slow at first.
+                peers.slow = {name for name in peers.slow if not self._view.is_dead(name)}
+            case State.CLAIMING, _:
+                peers.absent.clear()
+                self._verdict_s = self._waited_s
+            case State.RENEWING | State.CONFIRMING, Lead():
+                self._renewed_s = self._waited_s
+            case State.SEEKING | State.FOLLOWING, PeersAnswered(search, holder, error):
+                peers.record(search, error, self._waited_s, self._timing.lost_s)
+                if error is not None:  # a plain error, so that the client is not told to come back in a moment
+                    self._failure = UnavailableError(str(error))
+                has_bytes = self._verdict.progress if self.state is State.FOLLOWING else isinstance(error, FullError)
+                if (has_bytes or search.in_pieces) and peers.soon and self._is_crowd():
+                    self._hold_s = self._timing.progress_hold_s
+                if search.barren:
+                    self._idle_s += self._waited_s - self._asked_s
+                if self.state is State.FOLLOWING:
+                    leader = self._verdict.leader
+                    peers.barren = leader if leader in search.barren | search.absent else ""
+                    peers.promised |= leader in search.absent  # the coordinator will find another leader
+                    self._accepted = [] if holder is None else [Note(What.FOLLOWED, "peer", holder)]
+                else:
+                    peers.soon |= any(each.target.name in peers.slow for each in self._holders())
+                    self._accepted = []
+
+    # The right-hand sides of the table. Each enters a state.
+
+    def _enter(self, state: State, *actions: Action) -> list[Action]:
+        self.state = state
+        return list(actions)
+
+    def _sleep(self, seconds: float) -> list[Action]:
+        return self._enter(State.WAITING, Sleep(seconds))
+
+    def _pause(self) -> list[Action]:
+        return self._sleep(pause_s(self._waited_s, self._rng, self._timing))
+
+    def _seek(self) -> list[Action]:
+        patience_s = self._timing.promised_s if self._peers.promised else self._timing.starved_s
+        looks_beyond = self._leads_zone() or self._left_zone or self._waited_s - self._idle_s > patience_s
+        self._scope = Scope.ZONE if self._view.roster().zoned and not looks_beyond else Scope.CLUSTER
+        return self._ask_peers(State.SEEKING, self._holders())
+
+    def _follow(self, verdict: Follow) -> list[Action]:
+        """Ask only the node that the coordinator names, never others that wait: they might be waiting for this one."""
+        self._verdict = replace(verdict, progress=verdict.progress and not self._wanted.starved)
+        self._peers.followed.add(verdict.leader)
+        member = self._view.member(verdict.leader)
+        if member is None and verdict.referred:
+            self._peers.absent.add(verdict.leader)
+        return self._ask_peers(State.FOLLOWING, [member] if member else [], referred=verdict.referred)
+
+    def _ask_peers(self, state: State, holders: Iterable[Holder], *, referred: bool = False) -> list[Action]:
+        self._asked_s = self._waited_s
+        usable = [holder for holder in holders if holder.target.name not in self._peers.lost]
+        progress, timeout_s = state is State.FOLLOWING and self._verdict.progress, self._left_s()
+        if state is State.FOLLOWING and self._wanted.in_pieces and not self._wanted.starved:
+            # The last request may finish: on a busy node it takes seconds to learn that the blob is only queued.
+            timeout_s = max(timeout_s, self._timing.progress_hold_s - self._waited_s)
+        ask = AskPeers(usable, timeout_s, self._zone(), self._waited_s - self._idle_s, progress, referred)
+        return self._enter(state, ask)
+
+    def _claim(self, state: State, scope: Scope) -> list[Action]:
+        peers = self._peers
+        # A slow peer is alive and may lead others well. For a small object only a lost leader is worth reporting: the
+        # coordinator would hold a contest for the node that has most of it.
+        lost = [name for name in peers.lost if name not in peers.slow]
+        lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
+        waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned
+        is_barren = peers.barren and (not waits_for_zones or self._waited_s > self._timing.zones_barren_s)
+        claim = Claim(
+            scope,
+            self._wanted.name,
+            offset=self._view.have(),
+            lost=tuple(lost[-NAMES_MAX:]),
+            absent=tuple(sorted(peers.absent)[-NAMES_MAX:]),
+            known=self._is_authorized,
+            waited_s=self._waited_s,
+            barren=(peers.barren,) if is_barren else (),
+            got=state is State.CONFIRMING,
+            crowd=self._is_crowd() and not (waits_for_zones or self._wanted.starved),
+        )
+        return self._enter(state, AskCoordinator(claim, self._left_s()))
+
+    def _accept(self) -> list[Action]:
+        return self._enter(State.DONE, *self._accepted)
+
+    def _lead_zone(self) -> list[Action]:
+        """The leader takes over all the time that its zone has waited, by which other zones grant slots."""
+        self._leases.append(Scope.ZONE)
+        self._renewed_s, self._idle_s = self._waited_s, 0.0
+        return [Hold(Scope.ZONE), Note(What.LED, "peer"), *self._sleep(0.0)]
+
+    def _leave_zone(self) -> list[Action]:
+        self._left_zone = True
+        return self._release([Scope.ZONE], End.LOST)
+
+    def _step_down(self) -> list[Action]:
+        """Another node leads the zone, and this one starts to wait for it."""
+        self._idle_s = self._waited_s
+        return self._release([Scope.ZONE], End.LOST)
+
+    def _lead(self) -> list[Action]:
+        self._leases.append(Scope.CLUSTER)
+        return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(What.LED, "upstream"), OpenRegistry())
+
+    def _fall_back(self) -> list[Action]:
+        """This is not rationed: the runtime would go to the registry itself, at the same cost."""
+        return self._enter(State.FALLBACK, Note(What.ESCAPED, "upstream"), OpenRegistry())
+
+    def _back_off(self, seconds: float, *, rate_limited: bool) -> list[Action]:
+        """Wait until the registry may be asked again, unless that is too long for a client."""
+        actions = self._release(self._leases, End.CLOSED, seconds, registry=rate_limited)
+        actions += [RateLimited(seconds)] if rate_limited else []
+        if self._waited_s + seconds >= (self._timing.patience_s if rate_limited else self._timing.out_of_order_s):
+            error = self._failure or UnavailableError(f"the registry must not be asked for another {seconds:.0f} s")
+            if rate_limited and not isinstance(error, OverQuotaError):
+                error = OverQuotaError(f"the registry's rate limit applies for another {seconds:.0f} s")
+            return self._enter(State.FAILED, *actions, Fail(error))
+        self._idle_s += seconds
+        return [*actions, *self._sleep(seconds)]
+
+    def _switch(self, holders: Sequence[Holder], waited_s: float = 0.0) -> list[Action]:
+        self._switch_tries -= 1
+        self._switching_to = holders
+        return self._enter(State.SWITCHING, AskPeers(holders, self._timing.switch_s, waited_s=waited_s))
+
+    def _fail(self, end: End, error: SourceError) -> list[Action]:
+        return self._enter(State.FAILED, *self._release(self._leases, end), Fail(error))
+
+    def _release(
+        self, scopes: Sequence[Scope], end: End, retry_s: float = 0.0, *, registry: bool = False
+    ) -> list[Action]:
+        held = [scope for scope in self._leases if scope in scopes]
+        self._leases = [scope for scope in self._leases if scope not in held]
+        return [Release(scope, self._wanted.name, end, retry_s, registry=registry) for scope in held]
+
+    # Conditions.
+
+    def _left_s(self) -> float:
+        return max(0.0, self._hold_s - self._waited_s)
+
+    def _is_crowd(self) -> bool:
+        """A stream that resumes needs the most advanced source, which is the leader."""
+        return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
+
+    def _gets_pieces(self) -> bool:
+        name = self._verdict.leader
+        can_follow = bool(name) and name not in self._peers.lost and not (self._leads_zone() or self._wanted.starved)
+        return can_follow and self._view.gets_pieces()
+
+    def _stays_referred(self) -> bool:
+        stay_s = min(self._view.roster().size * self._timing.referred_s, self._timing.referred_s_max, self._left_s())
+        return self._verdict.referred and self._peers.soon and self._waited_s - self._verdict_s < stay_s
+
+    def _leads_zone(self) -> bool:
+        return Scope.ZONE in self._leases
+
+    def _zone(self) -> str | None:
+        return self._view.roster().me.zone if self._scope is Scope.ZONE else None
+
+    def _holders(self) -> list[Holder]:
+        zone = self._zone()
+        return [holder for holder in self._view.holders() if zone in (None, holder.zone)]
+
+    def _may_switch(self) -> bool:
+        return self._switch_tries > 0 and self._waited_s >= self._switch_after_s
+
+    def _new_holders(self) -> list[Holder]:
+        """Those that finished after this node went to the registry. The others have had their chance."""
+        return [
+            holder
+            for holder in self._view.holders()
+            if holder.target.name not in self._old_holders and not self._view.closed_s(holder.target.name)
+        ]
+
+
+@dataclass(slots=True)
+class _Peers:
+    """What one plan has learned about other nodes."""
+
+    lost: dict[str, float]
+    """The peers that broke off or did not answer, and when."""
+    slow: set[str]
+    followed: set[str] = field(default_factory=set)
+    unreachable: set[str] = field(default_factory=set)
+    absent: set[str] = field(default_factory=set)
+    """The peers that have neither the blob nor a transfer of it; reported with the next claim."""
+    barren: str = ""
+    """The last leader, if it answered and had nothing to serve."""
+    soon: bool = False
+    """A holder is worth asking again: it had no free slot or no bytes yet, or it is slow."""
+    promised: bool = False
+    """A slot, first bytes or another leader can be expected in this zone."""
+
+    def record(self, search: Search, error: UnavailableError | None, now: float, lost_s: float) -> None:
+        self.soon = self.promised = isinstance(error, FullError | NotYetError)
+        self._lose(search.lost, now, lost_s)
+        self.slow -= search.lost
+        self.absent |= search.absent
+
+    def refresh(self, closed_s: Callable[[str], float], now: float, lost_s: float) -> None:
+        """Forget old failures. An unreachable peer is lost for exactly as long as it stays unreachable.
+
+        A node that forgot a lost leader before the coordinator did would be told to follow it again, and fall back.
+        """
+        unreachable = {name for name in (*self.lost, *self.followed) if closed_s(name)}
+        for name in self.unreachable - unreachable:
+            self.lost.pop(name, None)
+        self.unreachable = unreachable
+        self._lose(unreachable, now, lost_s)
+
+    def _lose(self, names: set[str], now: float, lost_s: float) -> None:
+        self.lost = {name: at for name, at in self.lost.items() if now - at < lost_s}
+        self.lost.update(dict.fromkeys(sorted(names), now))
+
+
+def pause_s(waited_s: float, rng: random.Random, timing: Timing = TIMING) -> float:
+    """How long a node that has waited for `waited_s` and got nothing pauses before it tries again."""
+    return min(timing.pause_s + waited_s / 10, timing.pause_s_max) * rng.uniform(0.5, 1.5)

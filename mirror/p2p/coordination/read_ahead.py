@@ -1,0 +1,105 @@
+"""Starts the transfers that a runtime will ask for next, while it downloads an image.
+
+Two rules choose them: `mirror.p2p.transfers.early` the small objects, and `mirror.p2p.coordination.layer_order` the
+large layers.
+"""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from mirror.core.content.expected_sizes import ExpectedSizes
+from mirror.core.content.trace import RequestTrace
+from mirror.core.oci import Kind
+from mirror.p2p.transfers.early import EARLY_BYTES_MAX, RUNTIMES, EarlyFetches
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+
+    from mirror.core.content.source import Content, Request
+    from mirror.core.oci import Digest
+    from mirror.p2p.coordination.layer_order import InStep
+    from mirror.p2p.transfers.single_flight import Transfers
+
+
+class ReadAhead:
+    """`start` opens the transfer of a blob, and `is_shared` says whether other nodes may follow it.
+
+    Nothing is fetched that this node `holds`, or that the client may not have: `check` raises then.
+    """
+
+    def __init__(
+        self,
+        transfers: Transfers,
+        start: Callable[[Request], Awaitable[Content]],
+        *,
+        is_shared: Callable[[Request], bool],
+        holds: Callable[[Digest], bool],
+        check: Callable[[Request], Awaitable[None]] | None,
+        in_step: InStep | None,
+    ) -> None:
+        self.sizes = ExpectedSizes(self._expect)
+        """Every manifest passes through here, which starts the read-ahead."""
+        self._transfers = transfers
+        self._start = start
+        self._is_shared = is_shared
+        self._holds = holds
+        self._check = check
+        self._in_step = in_step
+        self._early = EarlyFetches()
+
+    def asked(self, request: Request) -> None:
+        """A client asks for an object that the store lacks."""
+        if request.kind is Kind.BLOB and request.user_agent.startswith(RUNTIMES):
+            self._early.asked(request.repository, request.digest, partial(self._fetch_small, request))
+            if self._in_step is not None:
+                self._in_step.asked(request.repository, request.digest, partial(self._keep_large, request))
+
+    async def aclose(self) -> None:
+        """Fetch nothing more."""
+        await self._early.aclose()
+
+    def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
+        if request.user_agent.startswith(RUNTIMES):
+            self._early.expect(request.repository, sizes, partial(self._fetch_small, request))
+            if self._in_step is not None:
+                large = (digest for digest, size in sizes.items() if size > EARLY_BYTES_MAX and not self._holds(digest))
+                self._in_step.expect(request.repository, large)
+
+    async def _fetch_small(self, request: Request, digest: Digest) -> None:
+        """The transfer lingers for a moment without a reader."""
+        if not self._holds(digest):
+            wanted = await self._authorized(request, digest)
+            if await self._transfers.can_keep(wanted):
+                await (await self._open(wanted)).body.aclose()
+
+    @asynccontextmanager
+    async def _keep_large(self, request: Request, digest: Digest) -> AsyncGenerator[None, None]:
+        """Within the block, the blob is fetched and stays, if the spool has space for all of it."""
+        wanted = await self._authorized(request, digest)
+        async with AsyncExitStack() as stack:
+            if not self._holds(digest) and self._is_shared(wanted) and self._transfers.has_room(wanted):
+                content = await self._open(wanted)
+                stack.push_async_callback(content.body.aclose)
+                if not self._transfers.run_ahead(wanted):
+                    await stack.aclose()
+            yield
+
+    async def _authorized(self, request: Request, digest: Digest) -> Request:
+        """The request that the same client would make for another blob."""
+        wanted = replace(
+            request, kind=Kind.BLOB, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
+        )
+        wanted = self.sizes.expected(wanted)
+        if self._check is not None:
+            await self._check(wanted)
+        return wanted
+
+    async def _open(self, wanted: Request) -> Content:
+        content = await self._start(wanted)
+        if content.source != "in_flight":
+            self._transfers.unread(wanted)
+        return content

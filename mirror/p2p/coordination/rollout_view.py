@@ -1,0 +1,224 @@
+"""Shows a rollout: which node downloads a blob from which, and how far each is.
+
+A node knows only its own uploaders and readers. So a *survey* asks this node, the blob's coordinators and some holders,
+and then the members that those name. The request goes to the peer listener, with a MAC as for content:
+
+    GET /-/herd?digest=sha256:...&registry=docker.io    the member's `messages.Part`, as JSON
+
+The same request asks relays for the origins of suspect bytes (`HerdWatch.relayed`), and neighbours in a chain for their
+progress (`mirror.p2p.coordination.layer_order`).
+
+A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `LOOK_S`. A node runs one
+survey in `TURN_S`, however many clients watch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import urlencode
+
+from mirror.core.errors import UnavailableError
+from mirror.core.observability.journal import PIECE
+from mirror.p2p.cluster.keys import content_key, object_name
+from mirror.p2p.cluster.members import Index
+from mirror.p2p.coordination.messages import NAMES_MAX, Part, read_part
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from gossip import Node
+    from mirror.core.observability.journal import Journal
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.cluster.rendezvous import Roster
+    from mirror.p2p.peers.quarantine import Given
+    from mirror.p2p.transfers.single_flight import Transfers
+
+PATH: Final = "/-/herd"
+ASKED_MAX: Final = 512
+"""In a tree with two children to a node this finds 1,024 nodes, because half of them are leaves."""
+AT_ONCE: Final = 16
+HOLDERS_ASKED_MAX: Final = 16
+"""Holders upload too, but only a few of a thousand do."""
+ANSWER_S: Final = 1.0
+LOOK_S: Final = 5.0
+ROUNDS_MAX: Final = 3
+"""Relays may name further relays. Each round takes up to `ANSWER_S`, and a pull waits for it."""
+TURN_S: Final = 1.0
+
+
+class Givers(Protocol):
+    """What a survey needs from the peers."""
+
+    async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
+        """What a member answers. Raises `UnavailableError`."""
+        ...
+
+
+class Members(Index, Protocol):
+    """What a survey needs from the cluster."""
+
+    def roster(self) -> Roster:
+        """The live members."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """Reports this node's part in a rollout. `leaders` asks its coordinator, and `given` its quarantine."""
+
+    node: Node
+    journal: Journal
+    transfers: Transfers
+    leaders: Callable[[str], list[str]]
+    given: Callable[[Digest], Given]
+
+    def of(self, registry: str, digest: Digest) -> Part:
+        """How this node takes part now. A blob that comes from two registries is shown as one rollout."""
+        answers = [entry for entry in self.journal.running() if entry.digest == str(digest)]
+        readers = dict.fromkeys(entry.reader for entry in answers if entry.face in {"peer", PIECE} and entry.reader)
+        given = self.given(digest)
+        part = Part(
+            held=self.node.holds(content_key(digest)),
+            readers=tuple(islice(readers, NAMES_MAX)),
+            leaders=tuple(self.leaders(object_name(registry, digest))),
+            givers=tuple(islice(given.givers, NAMES_MAX)),
+            relays=tuple(islice(given.relays, NAMES_MAX)),
+        )
+        for transfer in (each for _, each in self.transfers if each.content.descriptor.digest == digest):
+            part.size = transfer.size
+            if transfer.fetched < transfer.size:
+                part.taking, part.done, part.backed = True, transfer.fetched, transfer.is_backed
+                part.giver = transfer.content.lineage[0] if transfer.content.lineage else ""
+                if (gaps := transfer.gaps) and gaps.last_source and not gaps.in_order:
+                    part.in_pieces = tuple(sorted({*gaps.sources.values(), gaps.last_source}))
+                return part
+        for entry in answers:
+            part.size = entry.size or 0
+            if entry.face == "client" and entry.source in {"peer", "peer_in_flight", "upstream"} and not part.held:
+                part.taking, part.giver, part.done = True, entry.holder, entry.bytes
+        return part
+
+
+class HerdWatch:
+    """Surveys rollouts: combines this node's own part with those that the `peers` report."""
+
+    def __init__(self, own_part: Callable[[str, Digest], Part], peers: Givers, cluster: Members) -> None:
+        self._own_part = own_part
+        self._peers = peers
+        self._cluster = cluster
+        self._me = cluster.roster().me
+        self._surveying = asyncio.Lock()
+        self._surveyed_at = float("-inf")
+        self._last: tuple[str, Digest] | None = None
+        self._result: dict[str, Any] = {}
+
+    async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
+        """The nodes of a blob's rollout by name, each with its uploader (the key `giver`; "" is the registry).
+
+        `in_pieces` names the members that send it pieces now. If `answers` is false, only the node's uploader is known.
+        `unasked` counts the nodes for which there was no time.
+        """
+        async with self._surveying:
+            loop = asyncio.get_running_loop()
+            wait_s = self._surveyed_at + TURN_S - loop.time()
+            if wait_s <= 0 or (registry, digest) != self._last:
+                await asyncio.sleep(max(0.0, wait_s))
+                self._last, self._surveyed_at = None, loop.time()  # a cancelled survey leaves no result
+                self._result = await self._survey(registry, digest)
+                self._last = registry, digest
+            return self._result
+
+    async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
+        """The origins of a blob according to its `relays` and the relays that they name, and whether all answered."""
+        path = _path(registry, digest)
+        origins, asked, all_answered = set[str](), {self._me.name}, True
+        for _ in range(ROUNDS_MAX):
+            batch = list(islice(relays - asked, AT_ONCE))
+            asked.update(batch)
+            for part in await asyncio.gather(*(self._ask(name, path) for name in batch)):
+                if part is None or not part.givers:
+                    all_answered = False
+                else:
+                    origins.update(part.givers)
+                    relays = relays.union(part.relays)
+        return origins, all_answered and relays <= asked
+
+    async def part_of(self, name: str, registry: str, digest: Digest) -> Part | None:
+        """One member's part; None if it does not answer, which does not affect its health."""
+        return await self._ask(name, _path(registry, digest), anyway=True)
+
+    async def _survey(self, registry: str, digest: Digest) -> dict[str, Any]:
+        roster, path = self._cluster.roster(), _path(registry, digest)
+        key = object_name(registry, digest).encode()
+        holders = (holder.target.name for holder in islice(self._cluster.holders(digest), HOLDERS_ASKED_MAX))
+        parts: dict[str, Part | None] = {self._me.name: self._own_part(registry, digest)}
+        first = chain(_named(parts.values()), roster.in_cluster(key), roster.in_zone(key), holders)
+        queue = [name for name in dict.fromkeys(first) if name not in parts]
+        until = asyncio.get_running_loop().time() + LOOK_S
+        while queue and len(parts) < ASKED_MAX and asyncio.get_running_loop().time() < until:
+            batch, queue = queue[:AT_ONCE], queue[AT_ONCE:]
+            answers = await asyncio.gather(*(self._ask(name, path) for name in batch))
+            parts.update(zip(batch, answers, strict=True))
+            queue += [name for name in dict.fromkeys(_named(answers)) if name not in parts and name not in queue]
+        nodes = self._nodes(parts)
+        size = max((part.size for part in parts.values() if part), default=0)
+        unasked = sum(name in nodes for name in queue)
+        return {
+            "registry": registry,
+            "digest": str(digest),
+            "size": size,
+            "nodes": [nodes[name] for name in sorted(nodes)],
+            "unasked": unasked,
+        }
+
+    async def _ask(self, name: str, path: str, **how: bool) -> Part | None:
+        holder = self._cluster.member(name)
+        if holder is None:
+            return None
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                return read_part(await self._peers.ask_part(holder, path, **how))
+        except (UnavailableError, OSError, ValueError):  # a timeout is an OSError too
+            return None
+
+    def _nodes(self, parts: dict[str, Part | None]) -> dict[str, dict[str, Any]]:
+        """The nodes that download or upload the blob, and the readers and uploaders that they name."""
+        nodes = {
+            name: self._node(name, part, part.giver)
+            for name, part in parts.items()
+            if part is not None and (part.taking or part.readers)
+        }
+        for name, part in parts.items():
+            for reader in part.readers if part is not None else ():
+                nodes.setdefault(reader, self._node(reader, parts.get(reader), name))
+        for uploader in [each["giver"] for each in nodes.values() if each["giver"]]:
+            nodes.setdefault(uploader, self._node(uploader, parts.get(uploader), ""))
+        return nodes
+
+    def _node(self, name: str, part: Part | None, uploader: str) -> dict[str, Any]:
+        member = self._me if name == self._me.name else self._cluster.member(name)
+        return {
+            "name": name,
+            "zone": member.zone if member else "",
+            "giver": uploader,
+            "answers": part is not None,
+            "taking": part is not None and part.taking,
+            "held": part is not None and part.held,
+            "done": part.done if part is not None else 0,
+            "in_pieces": list(part.in_pieces) if part is not None else [],
+        }
+
+
+def _path(registry: str, digest: Digest) -> str:
+    return f"{PATH}?{urlencode({'digest': digest, 'registry': registry})}"
+
+
+def _named(parts: Iterable[Part | None]) -> Iterable[str]:
+    """The members that these parts name."""
+    for part in parts:
+        if part is not None:
+            yield from filter(None, (part.giver, *part.readers, *part.leaders, *part.in_pieces))

@@ -1,0 +1,338 @@
+"""The herd as a source. It carries out the actions of a `Plan`, which makes every decision."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol, assert_never
+
+from mirror.compat import released
+from mirror.core.content.source import Content, FirstOf, part_in_memory
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
+from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.oci import SMALL_BYTES_MAX, ByteRange, Descriptor, Kind
+from mirror.p2p.cluster.keys import object_name
+from mirror.p2p.cluster.members import Index
+from mirror.p2p.coordination import plan
+from mirror.p2p.coordination.leading import led
+from mirror.p2p.coordination.messages import End, Release, Scope
+from mirror.p2p.coordination.overtaking import Overtaking, Routes
+from mirror.p2p.coordination.plan import Plan, State, Timing
+from mirror.p2p.peers.ranking import Search
+from mirror.p2p.transfers.single_flight import WINDOW_FROM_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.source import Request, Source
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.coordination.claims import Claims, Lease
+    from mirror.p2p.coordination.overtaking import GetToken
+    from mirror.p2p.coordination.pace import Pace
+    from mirror.p2p.peers.download import AskUploader
+
+PROGRESS_S: Final = 0.1
+"""How often the plan hears of bytes that come from the registry."""
+
+
+class Givers(Protocol):
+    """What the herd needs from the peers."""
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """See `mirror.core.content.source.Source`."""
+        ...
+
+    async def open(self, request: Request) -> Content:
+        """See `mirror.core.content.source.Source`."""
+        ...
+
+    async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
+        """Open at one of these, or at a peer that they name; see `mirror.p2p.peers.source`. Raises `SourceError`."""
+        ...
+
+
+class Herd:
+    """The source of every transfer; see the package's docstring.
+
+    `hands_over` says whether coordinators may hand the small objects of a registry to any member, and `out_of_reach`
+    whether a member cannot serve this node (`mirror.p2p.peers.probes`). To overtake a slow uploader, the herd needs
+    `waited_at` of the transfers, and `get_token` for an anonymous token.
+    """
+
+    def __init__(
+        self,
+        peers: Givers,
+        upstream: Source,
+        index: Index,
+        claims: Claims,
+        pace: Pace | None = None,
+        *,
+        hands_over: Callable[[str], bool] = lambda _: True,
+        out_of_reach: Callable[[str], bool] = lambda _: False,
+        timing: Timing = plan.TIMING,
+        waited_at: Callable[[Request], float] = lambda _: float("inf"),
+        get_token: GetToken | None = None,
+    ) -> None:
+        self._peers = peers
+        self._upstream = upstream
+        self._index = index
+        self._claims = claims
+        self._hands_over = hands_over
+        self._out_of_reach = out_of_reach
+        self._timing = timing
+        self._rate_limits = _RateLimits()
+        self._rng = random.Random()  # noqa: S311 - spreads load
+        self._alone = FirstOf([peers, upstream])
+        self._routes = Routes(
+            peers.open_from, self.open, upstream, index, claims, waited_at, self._rate_limits.left_s, get_token
+        )
+
+    def is_crowded(self, request: Request) -> bool:
+        """Whether so few nodes of this zone have the object that a node should serve it while it fetches it.
+
+        A manifest arrives before another node could follow, so one holder is enough.
+        """
+        holders = self._index.holders(request.digest)
+        if request.kind is Kind.MANIFEST:
+            return not holders
+        roster = self._claims.roster()
+        return 2 * sum(holder.zone == roster.me.zone for holder in holders) <= roster.size
+
+    crowded = released.Method("first_release.crowded")
+
+    def expect(self, request: Request, digests: Iterable[Digest]) -> None:
+        """Accept a hint from programs written for earlier releases. A blob is claimed when it is requested."""
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object. This costs the registry little, so it needs no lease."""
+        return await self._alone.resolve(request)
+
+    async def open(self, request: Request, *, overtakes: bool = True) -> Content:
+        """Open the object or its rest. Any other range bypasses the herd. See `Overtaking` for `overtakes`."""
+        if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
+            return await self._alone.open(request)
+        offset, registry = request.range.first if request.range else 0, request.repository.registry
+        wanted = plan.Wanted(
+            object_name(registry, request.digest),
+            request.digest,
+            has_credentials=request.authorization is not None,
+            is_small=request.kind is Kind.MANIFEST or (request.size is not None and request.size <= SMALL_BYTES_MAX),
+            is_public=self._hands_over(registry),
+            in_pieces=request.gaps is not None,
+            lost=request.left_out | request.missed,
+            slow=request.slow,
+            starved=request.gaps is not None and request.gaps.starved,
+        )
+        view = plan.View(
+            self._claims.roster,
+            partial(self._index.holders, request.digest),
+            self._index.member,
+            self._claims.closed_s,
+            self._out_of_reach,
+            partial(self._rate_limits.left_s, request),
+            lambda: max(offset, request.gaps.come) if request.gaps else offset,
+            partial(_gets_pieces, request.gaps, request.gaps.pieces.here) if request.gaps else bool,
+        )
+        steps = Plan(wanted, view, asyncio.get_running_loop().time(), self._rng, self._timing)
+        overtaking = Overtaking(request, self._routes)
+        driver = _Driver(
+            steps,
+            wanted.name,
+            view.have,
+            request,
+            peers=self._peers,
+            upstream=self._upstream,
+            claims=self._claims,
+            rate_limits=self._rate_limits,
+            ask_uploader=overtaking.ask_uploader,
+        )
+        content = await driver.run(plan.Tick())
+        assert content is not None, "a plan finds a source or fails"
+        if steps.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
+            # A stream's rival may lack the offset at which this node took over. For a large blob it is worth a try.
+            follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
+            content.successor = partial(driver.successor, content.positions.stop, follows_rival)
+        elif overtakes:
+            overtaking.watch(content)
+        start = content.positions.start if content.positions else offset
+        return led(content, list(driver.leases.values()), start, hands_over=wanted.is_public)
+
+
+class Unshared:
+    """The herd as the source of one response that no other node can follow."""
+
+    def __init__(self, herd: Herd) -> None:
+        self._herd = herd
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the herd does."""
+        return await self._herd.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """As the herd does, but release the leases at once, so that another node can lead."""
+        content = await self._herd.open(request, overtakes=False)
+        content.unshared()
+        return content
+
+
+class _Driver:
+    """The I/O of one plan."""
+
+    def __init__(
+        self,
+        steps: Plan,
+        name: str,
+        have: Callable[[], int],
+        request: Request,
+        *,
+        peers: Givers,
+        upstream: Source,
+        claims: Claims,
+        rate_limits: _RateLimits,
+        ask_uploader: AskUploader,
+    ) -> None:
+        self._ask_uploader = ask_uploader
+        self.leases: dict[Scope, Lease] = {}
+        self._plan = steps
+        self._name = name
+        self._have = have
+        self._request = request
+        self._peers = peers
+        self._upstream = upstream
+        self._claims = claims
+        self._rate_limits = rate_limits
+        self._opened: Content | None = None
+        self._rest: range | None = None  # what a peer has to serve in place of the registry
+        self._progress_at = float("-inf")
+
+    async def run(self, event: plan.Event) -> Content | None:
+        """Carry out actions until the plan has none left; return the response that is open then."""
+        clock = asyncio.get_running_loop().time
+        actions = deque(self._plan.handle(event, clock()))
+        try:
+            while actions:
+                if (answer := await self._carry_out(actions.popleft())) is not None:
+                    actions += self._plan.handle(answer, clock())
+        except BaseException:
+            for lease in self.leases.values():
+                lease.end(End.LOST)
+            await self._discard()
+            raise
+        opened, self._opened = self._opened, None
+        return opened
+
+    async def successor(self, stop: int, follows_rival: bool, position: int) -> Content | None:
+        """A peer that replaces the registry from `position` on, if the plan wants one; see `Content.successor`."""
+        now = asyncio.get_running_loop().time()
+        if now < self._progress_at or self._plan.state is not State.FETCHING:
+            return None
+        self._progress_at, self._rest = now + PROGRESS_S, range(position, stop)
+        lease = self.leases.get(Scope.CLUSTER)
+        return await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
+
+    async def _carry_out(self, action: plan.Action) -> plan.Event | None:
+        request = self._request
+        match action:
+            case plan.Sleep(seconds):
+                await asyncio.sleep(seconds)
+                return plan.Tick()
+            case plan.AskPeers():
+                return await self._ask_peers(action)
+            case plan.AskCoordinator():
+                return await self._ask_coordinator(action)
+            case plan.OpenRegistry() | plan.ProbeRegistry():
+                return await self._ask_registry(action)
+            case plan.Hold(scope):
+                self.leases[scope] = self._claims.hold(scope, self._name, self._have())
+            case Release(scope=scope):
+                self.leases.pop(scope).end(action.end, retry_s=action.retry_s, registry=action.registry)
+            case plan.Discard():
+                await self._discard()
+            case plan.RateLimited(seconds):
+                self._rate_limits.note(request, seconds)
+            case plan.Note(what, origin, holder):
+                request.trace.note(what, origin, holder)
+            case plan.Serve(small):
+                descriptor = Descriptor(small.media_type, request.digest, len(small.data))
+                self._opened = Content(descriptor, *part_in_memory(small.data, request), "peer")
+            case plan.Fail(error):
+                raise error
+            case _:
+                assert_never(action)
+        return None
+
+    async def _ask_peers(self, ask: plan.AskPeers) -> plan.PeersAnswered:
+        request, search = self._request, Search(ask.zone, ask.waited_s, ask_uploader=self._ask_uploader)
+        search.progress, search.referred = ask.progress, ask.referred
+        if not ask.holders:
+            return plan.PeersAnswered(search)
+        if self._rest is not None:
+            request = replace(request, range=ByteRange.starting_at(self._rest.start), gaps=None, missed=set())
+        try:
+            async with asyncio.timeout(ask.timeout_s):
+                content = self._opened = await self._peers.open_from(ask.holders, request, search)
+        except UnavailableError as error:
+            return plan.PeersAnswered(search, error=error)
+        except (NotFoundError, TimeoutError):
+            return plan.PeersAnswered(search)
+        except OSError:  # this node cannot open a socket, which is no reason to end a download from the registry
+            if self._rest is None:
+                raise
+            return plan.PeersAnswered(search)
+        if self._rest not in (None, content.positions):
+            await self._discard()
+            return plan.PeersAnswered(search)
+        return plan.PeersAnswered(search, content.holder)
+
+    async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
+        size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
+        # A second copy of a large blob costs more than waiting for a late coordinator. So does one for all of a crowd.
+        is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
+        patient = self._plan.state is State.CLAIMING and is_costly
+        try:
+            async with asyncio.timeout(ask.timeout_s):
+                return await self._claims.claim(ask.claim, patient=patient)
+        except TimeoutError:
+            return plan.TimedOut()
+
+    async def _ask_registry(self, ask: plan.OpenRegistry | plan.ProbeRegistry) -> plan.RegistryAnswered:
+        try:
+            if isinstance(ask, plan.ProbeRegistry):
+                await self._upstream.resolve(self._request)
+            else:
+                self._opened = await self._upstream.open(self._request.behind_pieces())
+        except SourceError as error:
+            return plan.RegistryAnswered(error)
+        return plan.RegistryAnswered()
+
+    async def _discard(self) -> None:
+        opened, self._opened = self._opened, None
+        if opened is not None:
+            await opened.body.aclose()
+
+
+def _gets_pieces(gaps: Gaps, had: int) -> bool:
+    return not gaps.in_order and (bool(gaps.pieces.coming) or gaps.pieces.here != had)
+
+
+class _RateLimits:
+    """The registries that this node must not ask for some time.
+
+    Manifests and blobs are limited separately: at its pull limit, Docker Hub refuses manifests and still serves blobs.
+    """
+
+    def __init__(self) -> None:
+        self._until: dict[tuple[str, Kind], float] = {}
+
+    def note(self, request: Request, seconds: float) -> None:
+        now = asyncio.get_running_loop().time()
+        self._until = {name: until for name, until in self._until.items() if until > now}
+        self._until[request.repository.registry, request.kind] = now + seconds
+
+    def left_s(self, request: Request) -> float:
+        return self._until.get((request.repository.registry, request.kind), 0.0) - asyncio.get_running_loop().time()

@@ -1,0 +1,60 @@
+"""A page that names seeds."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urljoin
+
+import aiohttp
+
+from gossip.config import SEEDS_MAX
+from mirror.core.content.aiohttp_response import CLIENT_ERRORS, read_body
+from mirror.core.content.http_response import reason
+from mirror.core.options import read_addresses
+from mirror.core.plain_text import plain_text
+from mirror.p2p.discovery.polling import ASK_S, SeedError
+from mirror.upstream.proxies import Proxies
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+PAGE_S_MAX: Final = 5.0
+PAGE_BYTES_MAX: Final = 1 << 16
+REDIRECTS_MAX: Final = 10
+
+
+class Page:
+    """A page with seeds."""
+
+    must = False
+
+    def __init__(self, url: str) -> None:
+        self.seeds: Sequence[str] = ()
+        self._url = url
+
+    async def ask(self, _now: float) -> float:
+        """Read the page. At most `SEEDS_MAX` seeds of it count."""
+        try:
+            async with asyncio.timeout(PAGE_S_MAX), aiohttp.ClientSession() as session:
+                text = plain_text((await self._download(session)).decode())
+            self.seeds = read_addresses(text)[:SEEDS_MAX]
+        except CLIENT_ERRORS as error:
+            raise SeedError(reason(error)) from error
+        return ASK_S
+
+    async def _download(self, session: aiohttp.ClientSession) -> bytes:
+        """Follows redirects itself, because the proxy depends on the URL, by the same rules as for registries."""
+        url, proxies = self._url, Proxies.read(os.environ)
+        for _ in range(REDIRECTS_MAX):
+            async with session.get(url, proxy=proxies.find(url), allow_redirects=False) as response:
+                if response.status == 200:
+                    return await read_body(response, PAGE_BYTES_MAX)
+                if response.status // 100 != 3 or "Location" not in response.headers:
+                    raise SeedError(f"the server answers {response.status}")
+                url = urljoin(url, response.headers["Location"])
+        raise SeedError("the server redirects too often")
+
+    async def leave(self) -> None:
+        """A page does not mind."""

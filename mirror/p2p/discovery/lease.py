@@ -1,0 +1,55 @@
+"""One Lease in the Kubernetes API. Who may hold it, and when, is decided in `election`.
+
+The agents make it, since some tools that deploy (Argo CD) leave Leases out. They do it by a PUT, which Kubernetes
+allows for Leases: a PUT names its object, so the rights to create, get and update can be for this one alone.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from mirror.p2p.discovery.election import LEASE_DURATION_S, Lease
+from mirror.p2p.discovery.kubernetes import MissingError
+
+if TYPE_CHECKING:
+    from mirror.p2p.discovery.kubernetes import KubernetesApi
+
+
+class LeaseObject:
+    """The Lease of that name in the pod's namespace. All methods raise `mirror.p2p.discovery.kubernetes.ApiError`."""
+
+    def __init__(self, api: KubernetesApi, name: str) -> None:
+        self._api = api
+        self._path = f"/apis/coordination.k8s.io/v1/namespaces/{api.namespace}/leases/{name}"
+        self._document: dict[str, Any] = {}
+        self._new = {
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {"name": name, "namespace": api.namespace},
+        }
+
+    async def read(self) -> Lease:
+        """The Lease as it is."""
+        try:
+            return self._lease(await self._api.call("GET", self._path))
+        except MissingError:
+            return self._lease(await self._api.call("PUT", self._path, self._new))
+
+    async def write(self, holder: str) -> Lease:
+        """Make `holder` hold the Lease that was read last, renewed now; empty gives it up."""
+        now = datetime.now(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+        before = self._document.get("spec") or {}
+        spec = before | {"holderIdentity": holder, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": now}
+        if before.get("holderIdentity") != holder:
+            spec |= {"acquireTime": now, "leaseTransitions": int(before.get("leaseTransitions") or 0) + 1}
+        return self._lease(await self._api.call("PUT", self._path, self._document | {"spec": spec}))
+
+    def _lease(self, document: dict[str, Any]) -> Lease:
+        self._document = document
+        spec = document.get("spec") or {}
+        return Lease(
+            holder=str(spec.get("holderIdentity") or ""),
+            version=str(document["metadata"].get("resourceVersion")),
+            duration_s=float(spec.get("leaseDurationSeconds") or LEASE_DURATION_S),
+        )

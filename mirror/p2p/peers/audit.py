@@ -1,0 +1,89 @@
+"""Checks whether a suspect holder really has wrong bytes: it downloads the holder's copy and hashes it.
+
+The retry of a failed pull comes from another source if there is one, so it proves nothing about the first. An audit
+runs beside the retry and keeps no bytes. It either blames the holder or clears it (`mirror.p2p.peers.quarantine`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.source import read_chunks
+from mirror.core.content.trace import RequestTrace
+from mirror.core.errors import CorruptError, SourceError
+from mirror.core.threads import in_thread_or_here
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from mirror.core.content.source import Content, Request
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.peers.quarantine import Quarantine
+
+SUSPECTS_MAX: Final = 3
+"""How many suspects one retry has audited. Each audit is one more download of the blob within the cluster."""
+
+log = logging.getLogger("mirror.peers.audit")
+
+
+class Audits:
+    """Audits in the background, one download at a time, until `aclose`. `open_at` opens a blob at exactly one peer."""
+
+    def __init__(
+        self,
+        quarantine: Quarantine,
+        suspects: Callable[[Digest], Sequence[Holder]],
+        open_at: Callable[[Holder, Request], Awaitable[Content]],
+    ) -> None:
+        self._quarantine = quarantine
+        self._suspects = suspects
+        self._open_at = open_at
+        self._running: dict[Digest, asyncio.Task[None]] = {}
+        self._downloading = asyncio.Lock()
+
+    def start(self, request: Request) -> None:
+        """Audit the suspect holders of the requested blob, unless that is under way."""
+        digest = request.digest
+        if digest in self._running or not (suspects := self._suspects(digest)):
+            return
+        whole = replace(request.in_part(None), missed=set(), trace=RequestTrace())
+        task = self._running[digest] = asyncio.create_task(self._audit(suspects[:SUSPECTS_MAX], whole))
+        task.add_done_callback(lambda _: self._running.pop(digest))
+
+    async def aclose(self) -> None:
+        """Cancel the audits."""
+        tasks = list(self._running.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _audit(self, suspects: Sequence[Holder], request: Request) -> None:
+        for holder in suspects:
+            name = holder.target.name
+            try:
+                async with self._downloading:
+                    await self._verify(holder, request)
+            except CorruptError:
+                self._quarantine.blame(request.digest, [name])
+            except (SourceError, OSError) as error:  # no evidence: the next retry audits it again
+                log.info("cannot verify the copy of %s on %s: %s", request.digest, name, error)
+            else:
+                self._quarantine.clear(request.digest, name)
+
+    async def _verify(self, holder: Holder, request: Request) -> None:
+        content, hasher = await self._open_at(holder, request), request.digest.hasher()
+        try:
+            if content.source != "peer":
+                raise SourceError("the peer no longer has it, and is downloading it again")
+            async with aclosing(read_chunks(content.body)) as chunks:
+                async for chunk in chunks:
+                    await in_thread_or_here(hasher.update, chunk)
+        finally:
+            await content.body.aclose()
+        if hasher.hexdigest() != request.digest.hex:
+            raise CorruptError(f"the bytes from {holder.target.name} are not {request.digest}")

@@ -1,0 +1,125 @@
+"""The HTTP client for peers: GET and HEAD, and responses with a Content-Length whose plain bodies can be spliced.
+
+Every failure of a peer is an `UnavailableError`. It is an `UnreachableError` if the network may be at fault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING, Final
+
+from mirror.compat import released
+from mirror.core.content.http_response import reason
+from mirror.core.errors import UnavailableError
+from mirror.core.http_client.connection import READ_BYTES, Connection
+from mirror.core.http_client.messages import InvalidResponseError, write_request
+from mirror.core.http_client.pool import Pool
+from mirror.core.http_client.response import Response, exchange
+from mirror.p2p.peers.connection import UnreachableError, open_socket, read_place
+from mirror.p2p.peers.health import TIMING, Timing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mirror.p2p.peers.connection import Place, Timeout
+    from mirror.p2p.peers.tls import PeerTls
+
+PeerResponse = Response
+
+HEAD_BYTES_MAX: Final = 16 * 1024
+IDLE_S: Final = 30.0
+"""How long a connection waits for its next use: less than `mirror.core.http_server.listener.KEEP_ALIVE_S`, so that it
+is rarely the peer who closes it.
+"""
+IDLE_MAX: Final = 128
+"""The limit for idle connections to all peers together. Beyond it, the oldest one is closed."""
+
+
+class PeerClient:
+    """Asks peers, and keeps connections to them until `aclose`.
+
+    `tls` is for peers that speak TLS. `timeout` limits the waits for a handshake and for a response.
+    """
+
+    def __init__(self, tls: PeerTls | None = None, timeout: Timeout = asyncio.timeout, timing: Timing = TIMING) -> None:
+        self._timing = timing
+        self._tls = tls
+        self._timeout = timeout
+        self._pool = Pool(IDLE_S, IDLE_MAX)
+        self.received_bytes = self._pool.received_bytes
+
+    async def aclose(self) -> None:
+        """Close the idle connections; the others close when their responses do."""
+        self._pool.close()
+
+    async def ask(
+        self,
+        url: str,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        connect_s: float | None = None,
+        *,
+        connected: Callable[[float], None] = lambda _seconds: None,
+    ) -> PeerResponse:
+        """Send a request to the peer at `url` (`http[s]://<address>:<port>`), and wait for the first bytes of the body.
+
+        With `connect_s` it uses a new connection, which may take that long. `connected` receives the time that a new
+        connection took. Raises `UnavailableError`.
+        """
+        place = read_place(url)
+        try:
+            request = write_request(method, path, [("Host", url.partition("//")[2]), *headers.items()])
+        except ValueError as error:
+            raise UnavailableError(str(error)) from error
+        try:
+            return await self._pool.request(
+                place,
+                lambda: self._connect(place, connect_s or self._timing.connect_s, connected),
+                lambda connection: self._exchange(connection, request),
+                reuse=connect_s is None,
+            )
+        except InvalidResponseError as error:
+            raise UnavailableError(str(error)) from error
+        except OSError as error:
+            if error.errno in {errno.EMFILE, errno.ENFILE}:  # neither the peer nor the network is at fault
+                raise
+            raise UnreachableError(reason(error)) from error
+
+    async def knock(self, url: str, connect_s: float) -> None:
+        """Check that the peer's machine accepts connections, even if the peer is busy. Raises `UnavailableError`."""
+        (await open_socket(read_place(url), connect_s)).close()
+
+    keep = released.Method("peer_connection.keep")
+
+    async def _connect(self, place: Place, within_s: float, connected: Callable[[float], None]) -> Connection:
+        context = None
+        if place[0] == "https":
+            if self._tls is None:
+                raise UnavailableError("it speaks TLS, for which this agent has no certificate")
+            context = self._tls.client_context()
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        connection = Connection(await open_socket(place, within_s))
+        if context is not None:
+            async with self._timeout(self._timing.handshake_s):
+                # The name is not checked: any certificate of the cluster's CA is a member's.
+                await connection.start_tls(context, "peer")
+        connected(clock() - began)
+        return connection
+
+    async def _exchange(self, connection: Connection, request: bytes) -> Response:
+        missing = "it did not answer"
+        try:
+            async with self._timeout(self._timing.first_bytes_s):
+                response = await exchange(self._pool, connection, request, HEAD_BYTES_MAX)
+                if response.length is None:
+                    raise UnavailableError("it answered without a Content-Length")
+                missing = "its answer began, and the body did not come (large packets may be lost on the way)"
+                await response.wait_for_body(READ_BYTES)
+        except TimeoutError as error:
+            raise UnreachableError(f"{missing} within {self._timing.first_bytes_s:g} s") from error
+        response.parser.check()
+        response.splices, response.silence_s = True, self._timing.body_silence_s
+        return response

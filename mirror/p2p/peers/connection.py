@@ -1,0 +1,86 @@
+"""Opens a TCP connection to a peer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from mirror.core.content.http_response import reason
+from mirror.core.content.socket_to_file import is_connected
+from mirror.core.errors import UnavailableError
+from mirror.p2p.peers.health import TIMING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractAsyncContextManager
+
+    Timeout = Callable[[float], AbstractAsyncContextManager[object]]
+    """Like `asyncio.timeout`."""
+
+CONNECT_S: Final = TIMING.connect_s
+HANDSHAKE_S: Final = TIMING.handshake_s
+SILENCE_S: Final = TIMING.first_bytes_s
+BODY_SILENCE_S: Final = TIMING.body_silence_s
+"""The defaults, under their released names."""
+
+
+class UnreachableError(UnavailableError):
+    """There is no connection to a peer, or no answer on it: the path may be at fault."""
+
+
+Place = tuple[str, str, int]
+"""Scheme (`http` or `https`), address and port."""
+
+
+def read_place(url: str) -> Place:
+    """Parse `http://<address>:<port>`, or the same with `https`. Raises `UnavailableError`."""
+    try:
+        parts = urlsplit(url)
+        return parts.scheme, str(ip_address(parts.hostname or "")), parts.port or 80
+    except ValueError as error:
+        raise UnavailableError(f"it cannot be reached at {url!r}: {error}") from error
+
+
+async def open_socket(place: Place, within_s: float) -> socket.socket:
+    """A connected non-blocking socket. Raises `UnreachableError`, and `OSError` if this node cannot make one."""
+    _, address, port = place
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    plain = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        try:
+            async with asyncio.timeout(within_s):
+                await _connect(plain, address, port)
+        except TimeoutError as error:
+            if not is_connected(plain):  # else only this process was late
+                raise UnreachableError(f"it cannot be reached within {within_s:.2g} s") from error
+        except OSError as error:
+            raise UnreachableError(reason(error)) from error
+    except BaseException:
+        plain.close()
+        raise
+    return plain
+
+
+async def _connect(plain: socket.socket, address: str, port: int) -> None:
+    """Raises `OSError`.
+
+    uvloop's `sock_connect` first resolves even a numeric address in a thread. On a busy node that alone can take
+    seconds, and the peer would count as unreachable before any packet was sent.
+    """
+    with suppress(BlockingIOError):
+        plain.connect((address, port))
+    if is_connected(plain):
+        return
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_writer(plain.fileno(), ended.set)
+    try:
+        await ended.wait()
+    finally:
+        loop.remove_writer(plain.fileno())
+    if number := plain.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(number, os.strerror(number))

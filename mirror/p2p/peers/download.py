@@ -1,0 +1,91 @@
+"""The one watcher of a download from a peer. It reports to `mirror.p2p.peers.health`, and cuts the download when told
+to.
+
+| evidence | applies | the download is cut if |
+|---|---|---|
+| it starts with a trickle, or stalls | when the peer has the whole blob | the peer fails a probe |
+| its rate, while the reader keeps up | when another source could continue | it is too low several times in a row |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.throughput import unread_on
+from mirror.core.errors import TooSlowError
+from mirror.p2p.peers.health import Download
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from mirror.core.content.chunks import Piece
+    from mirror.p2p.peers.client import PeerResponse
+    from mirror.p2p.peers.health import Health, Probe
+
+    AskUploader = Callable[[str, int, float, float], Awaitable[bool | None]]
+    """Takes a peer's name, the position, the rate and `Health.pace`. Returns whether the peer says it is too slow."""
+    Doubt = Callable[[Probe, Callable[[str], None]], None]
+    """Probes the peer, and calls back with the reason if it is down."""
+
+
+class DownloadWatch:
+    """Checks `answer`, which has the blob's `positions`, until it is over. If the watch cut it, `error` says why.
+
+    Without `doubt` the peer is never probed, and without `ask_uploader` its rate is judged by the floor rate.
+    """
+
+    def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
+        self.error: TooSlowError | None = None
+        self.positions = range(0)
+        self.ask_uploader: AskUploader | None = None
+        self._download = Download(name)
+        self._answer = answer
+        self._health = health
+        self._doubt = doubt
+        self._piece: Callable[[], Piece] | None = None
+        self._judging: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._timer = None if answer.over else self._loop.call_later(health.timing.trickle_s, self._check)
+
+    def judge_rate(self, piece: Callable[[], Piece]) -> None:
+        """Judge the rate too, from now on. `piece` returns the piece that the reader is taking, or no bytes."""
+        self._piece = piece
+        self._download.rate_since, self._download.rate_from = self._loop.time(), self._answer.came
+
+    def close(self) -> None:
+        """Stop watching."""
+        for running in (self._timer, self._judging):
+            if running is not None:
+                running.cancel()
+        self._timer = self._judging = self._piece = None
+
+    def _check(self) -> None:
+        if self._answer.over:
+            return
+        self._timer = self._loop.call_later(self._health.timing.check_s, self._check)
+        health, download, now = self._health, self._download, self._loop.time()
+        before, came = download.came, self._answer.came
+        if (probe := health.progressed(download, came, now)) and self._doubt:
+            self._doubt(probe, self._cut)
+        if self._piece is None or came >= len(self.positions) or (self._judging and not self._judging.done()):
+            return
+        piece = self._piece()
+        is_slow = came - unread_on(piece.socket) < before if isinstance(piece, SocketPiece) else bool(piece)
+        if (rate := health.rate(download, now, reader_is_slow=is_slow, can_ask=bool(self.ask_uploader))) is not None:
+            self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
+
+    async def _judge(self, rate: float, position: int) -> None:
+        says_slow, pace = None, self._health.pace
+        if self.ask_uploader is not None:
+            self._health.measured(rate)
+            says_slow = await self.ask_uploader(self._download.name, position, rate, pace)
+        if self._health.should_leave(self._download, rate, says_slow, self._loop.time()):
+            self._cut(f"it sent only {rate / 1000:.0f} kB/s", hopeless=says_slow is None)
+
+    def _cut(self, reason: str, *, hopeless: bool = True) -> None:
+        if not self._answer.over:  # otherwise its connection may carry another response by now
+            self.error = TooSlowError(reason, hopeless=hopeless)
+            self._answer.cut()
+            self.close()

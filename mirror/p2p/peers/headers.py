@@ -1,0 +1,90 @@
+"""The headers that peers use among themselves. Names in them are percent-encoded.
+
+- `Skvaller-Load: 3/4`, in every response: other uploads use 3 of the 4 upload slots.
+- `Skvaller-Waited: 6`, in a request: how many seconds its client has waited for a slot, at any peer.
+- `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no slot: members that are downloading the object from
+  this one, and other holders. They are names, never addresses, so no node can be sent outside the cluster.
+- `Skvaller-Protection: registry.corp,*.corp`, in a request: the registries whose images the downloader serves only to
+  authorized clients (`mirror.p2p.cluster.protection`).
+- `Skvaller-Lineage: node-b,node-a`, for an object in flight: the nodes that its bytes pass through, nearest first. No
+  node accepts bytes that pass through itself.
+- `Skvaller-Givers: upstream`, likewise: the origins of its bytes so far. If the bytes turn out to be wrong, the
+  downloader asks again, because more origins may have been added (`mirror.p2p.peers.quarantine`).
+- `Skvaller-Takes-Pieces: 1`, in a request for a blob: the downloader can use pieces (`mirror.p2p.pieces`). With a 503:
+  it has to, because many nodes want the blob.
+- `Skvaller-Only-Reader: 1`, with a stored blob that no other node is downloading: the downloader needs to keep no copy.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+SLOTS: Final = 4
+"""The default number of upload slots. With two downloaders a blob and three layers at a time, so few spread a
+rollout's uploads over all nodes."""
+LOAD_HEADER: Final = "Skvaller-Load"
+WAITED_HEADER: Final = "Skvaller-Waited"
+ALTERNATIVES_HEADER: Final = "Skvaller-Alternatives"
+ALTERNATIVES_MAX: Final = 8
+PROTECTION_HEADER: Final = "Skvaller-Protection"
+LINEAGE_HEADER: Final = "Skvaller-Lineage"
+GIVERS_HEADER: Final = "Skvaller-Givers"
+ONLY_READER_HEADER: Final = "Skvaller-Only-Reader"
+TAKES_PIECES_HEADER: Final = "Skvaller-Takes-Pieces"
+LINEAGE_MAX: Final = 32
+ID_HEADER: Final = "Skvaller-Request"
+READER_HEADER: Final = "Skvaller-Member"
+"""Names the member that sends the request."""
+MEMBER_CHARACTERS_MAX: Final = 253
+SOURCE_HEADER: Final = "Skvaller-Source"
+"""Where a response's bytes come from: `store`, `peer` or `upstream`."""
+HOLDER_HEADER: Final = "Skvaller-Holder"
+"""Names the member that sent them, if they come from a peer."""
+MAC_HEADER: Final = "Skvaller-Mac"
+
+
+def read_member(header: str | None) -> str:
+    """The member that the header names; "" if it is missing or invalid."""
+    name = unquote(header) if header else ""
+    return name if len(name) <= MEMBER_CHARACTERS_MAX and name.isprintable() else ""
+
+
+_LOAD = re.compile(r"(\d{1,6})/([1-9]\d{0,5})", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """How many of a node's upload slots are in use, not counting the response that reports it."""
+
+    uploads: int
+    slots: int
+
+    def __str__(self) -> str:
+        return f"{self.uploads}/{self.slots}"
+
+    @property
+    def header(self) -> tuple[bytes, bytes]:
+        """The header that reports it."""
+        return LOAD_HEADER.lower().encode(), str(self).encode()
+
+    @classmethod
+    def parse(cls, text: str | None) -> Load | None:
+        """Read the header; None if it is missing or invalid, because it is only a hint."""
+        match = _LOAD.fullmatch(text or "")
+        return cls(int(match[1]), int(match[2])) if match else None
+
+
+def write_names(names: Iterable[str]) -> str:
+    """The value of a header of names."""
+    return ",".join(quote(name, safe="") for name in names)
+
+
+def read_names(text: str | None, names_max: int) -> tuple[str, ...]:
+    """The names in a header, at most so many. Bytes that are not UTF-8 are replaced, so that it can be sent on."""
+    return tuple(unquote(name.encode(errors="replace")) for name in (text or "").split(",")[:names_max] if name)

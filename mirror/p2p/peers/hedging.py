@@ -1,0 +1,112 @@
+"""Hedging: when a peer is late, a second one is asked too, and the first answer wins.
+
+Late means slower than nine of ten recent answers (Dean and Barroso, "The tail at scale", 2013). So about one request in
+ten is sent twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from mirror.p2p.peers.health import TIMING, Timing
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+HEDGE_S_MIN: Final = TIMING.hedge_s_min
+HEDGE_S_MAX: Final = TIMING.hedge_s_max
+"""The defaults, under their released names."""
+OBSERVED: Final = 64
+"""How many answers are remembered."""
+
+Asked = TypeVar("Asked")
+Given = TypeVar("Given")
+
+
+class Patience:
+    """The durations of recent answers, and from them how long to wait for the next."""
+
+    def __init__(self, timing: Timing = TIMING) -> None:
+        self._timing = timing
+        self._took_s: deque[float] = deque(maxlen=OBSERVED)
+
+    def note(self, took_s: float) -> None:
+        """Record how long an answer took."""
+        self._took_s.append(took_s)
+
+    @property
+    def usual_s(self) -> float:
+        """The 90th percentile; 0 before the first answer."""
+        ordered = sorted(self._took_s)
+        return ordered[len(ordered) * 9 // 10] if ordered else 0.0
+
+    @property
+    def wait_s(self) -> float:
+        """How long to wait before hedging."""
+        timing = self._timing
+        return min(max(self.usual_s, timing.hedge_s_min), timing.hedge_s_max) if self._took_s else timing.hedge_s_max
+
+
+class Race(Generic[Asked, Given]):
+    """At most two requests at a time. On exit, the losers are cancelled, or their answers passed to `let_go`.
+
+    A caller that is cancelled during the exit cannot return the winner's answer, so that is passed to `let_go` too.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[Asked], Awaitable[Given]],
+        let_go: Callable[[Given], Awaitable[None]],
+        patience: Patience,
+    ) -> None:
+        self._ask = ask
+        self._let_go = let_go
+        self._patience = patience
+        self._running: dict[asyncio.Task[Given], Asked] = {}
+        self._winner: list[asyncio.Task[Given]] = []  # the last one that `next` returned
+
+    async def __aenter__(self) -> Race[Asked, Given]:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        unused = list(self._running)
+        for task in unused:
+            task.cancel()
+        try:
+            await asyncio.gather(*unused, return_exceptions=True)
+        except asyncio.CancelledError:  # `gather` raises it only after all tasks have ended
+            unused += self._winner
+            raise
+        finally:
+            for task in unused:
+                if not task.cancelled() and task.exception() is None:
+                    await self._let_go(task.result())
+
+    @property
+    def running(self) -> int:
+        """How many requests have no answer yet."""
+        return len(self._running)
+
+    def start(self, asked: Asked) -> None:
+        """Start a request."""
+        self._running[asyncio.create_task(self._timed(asked))] = asked
+
+    async def next(self, *, may_hedge: bool) -> tuple[Asked, asyncio.Task[Given]] | None:
+        """The next request that ends, with its task. None means that it is time to start another, if `may_hedge`."""
+        assert self._running, "a request is started first"
+        patience_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
+        done, _ = await asyncio.wait(self._running, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+        if not done:
+            return None
+        task = next(each for each in self._running if each in done)
+        self._winner = [task]
+        return self._running.pop(task), task
+
+    async def _timed(self, asked: Asked) -> Given:
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        given = await self._ask(asked)
+        self._patience.note(loop.time() - started_at)
+        return given

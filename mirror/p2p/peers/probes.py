@@ -1,0 +1,284 @@
+"""Probes of the network paths to peers. `mirror.p2p.peers.health` keeps the results, and all requests share them.
+
+A peer that gossip reports as alive can still be unreachable: its host lost power a moment ago, a firewall blocks its
+port, or small packets arrive and large ones do not. A request only sees that its response is late. That starts a probe:
+
+| trigger | probe |
+|---|---|
+| a coordinator's answer is late | connect (`knock`); the peer may be busy, and this node's link full |
+| a response is late, or a download stalls | download a sample that is larger than any packet |
+| a download trickles | download a larger sample from the peer and from another peer, and compare the times |
+
+If the probe fails, the peer is down and its path is *closed*. All requests that wait for it end at once, its downloads
+resume from other sources, and no new request is sent. It is probed again in the background until it passes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from mirror.core.errors import UnavailableError
+from mirror.p2p.peers.connection import UnreachableError
+from mirror.p2p.peers.deadlines import Deadlines, Waits
+from mirror.p2p.peers.download import DownloadWatch
+from mirror.p2p.peers.health import NEVER, Health, Probe
+from mirror.p2p.peers.hedging import Patience
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from mirror.p2p.peers.client import PeerResponse
+    from mirror.p2p.peers.deadlines import Deadline
+
+log = logging.getLogger("mirror.peers")
+
+
+@dataclass(slots=True, eq=False)
+class _Path:
+    """A peer that is being probed: the sample's `size`, the running `probe`, and the `watch` that repeats it.
+
+    `cuts` end the downloads that have stalled or trickle, and are called if the probe fails. `recovered` ends the
+    watch's pause: while a peer has a watch, no other starts, so a new failure would go unnoticed until then.
+    """
+
+    name: str
+    size: int
+    watch: asyncio.Task[None] = field(init=False)
+    probe: asyncio.Task[None] | None = None
+    probed_at: float = NEVER
+    deadline: Deadline | None = None
+    cuts: list[Callable[[str], None]] = field(default_factory=list)
+    recovered: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Paths:
+    """The paths to peers, by name.
+
+    `fetch_sample(name, size, connect_s)` downloads a sample, and raises `UnavailableError` if that fails. `members`
+    names the peers that one can be compared with.
+    """
+
+    def __init__(
+        self,
+        fetch_sample: Callable[[str, int, float], Awaitable[None]],
+        members: Callable[[], Iterable[str]] = tuple,
+        health: Health | None = None,
+    ) -> None:
+        self.health = health or Health()
+        self.deadlines = Deadlines(self.health)
+        self._timing = self.health.timing
+        self._fetch_sample = fetch_sample
+        self._members = members
+        self._paths: dict[str, _Path] = {}
+        self._requests = Waits(self.health.reason)
+        self._questions = Waits(self.health.reason)
+        self._answers = Patience()
+
+    async def aclose(self) -> None:
+        """Stop probing."""
+        tasks = [task for path in self._paths.values() for task in (path.watch, path.probe) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    @property
+    def late_s(self) -> float:
+        """After how long a response is late, judged by the recent ones."""
+        timing = self._timing
+        return min(max(timing.late_factor * self._answers.usual_s, timing.late_s_min), timing.late_s_max)
+
+    def closed(self) -> dict[str, str]:
+        """The peers that are down, each with the reason."""
+        return self.health.down()
+
+    def is_open(self, name: str) -> bool:
+        """Whether a request may be sent to a peer now. After several dead ends, the peer has to pass a probe first."""
+        if self.health.reason(name):
+            return False
+        if self.health.distrusts_all:
+            self.look([name])
+        return not self.health.distrusts_all
+
+    def closed_s(self, name: str) -> float:
+        """How long a peer has been down; 0 if it is not."""
+        return self.health.down_s(name, _now())
+
+    def is_dead(self, name: str) -> bool:
+        """Whether a peer failed more than one probe."""
+        return self.health.stays_down(name)
+
+    def connected(self, name: str, took_s: float) -> None:
+        """A new connection to a peer took so long. A running probe gets more time behind slow round trips."""
+        path = self._paths.get(name)
+        if path is not None and path.deadline is not None:
+            deadline, path.deadline = path.deadline, None
+            deadline.change(deadline.seconds + min(self._timing.round_trips * took_s, self._timing.round_trips_s_max))
+
+    def knock(self, names: Iterable[str]) -> None:
+        """Check in the background whether these peers accept connections."""
+        self.look(names, Probe.CONNECT)
+
+    def look(self, names: Iterable[str], size: int = Probe.SAMPLE) -> None:
+        """Probe these peers in the background, except those that are being probed or just were."""
+        for name in names:
+            is_due = self.health.start_probe(name, size, _now())
+            if path := self._paths.get(name):
+                path.size = max(path.size, size)
+            elif is_due:
+                path = self._paths[name] = _Path(name, size)
+                path.watch = asyncio.create_task(self._watch(path))
+
+    @asynccontextmanager
+    async def waiting(self, name: str, others: Callable[[], Sequence[str]]) -> AsyncGenerator[None, None]:
+        """Wraps the wait for a peer's response. Raises `UnavailableError` when the peer is or goes down.
+
+        If the response is late, the `others` that hold the same blob are probed too: they may be needed next.
+        """
+        if reason := self.health.reason(name):
+            raise UnavailableError(reason)
+        began = _now()
+        with self.deadlines.after(self.late_s, lambda: self.look([name, *others()])):
+            async with self._requests.of(name):
+                yield
+        self._answers.note(_now() - began)
+        self.health.responded()
+
+    def until_unreachable(self, name: str) -> AbstractAsyncContextManager[None]:
+        """Wraps the wait for a coordinator. Raises `UnavailableError` only if it accepts no connection."""
+        return self._questions.of(name)
+
+    def carries(self, name: str, answer: PeerResponse, *, complete: bool = True) -> DownloadWatch:
+        """Watch a download. Only a peer whose blob is `complete` is probed: another may wait for bytes itself."""
+        return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
+
+    async def reopen(self, names: Iterable[str]) -> bool:
+        """Probe these peers now, for a request that has no other source. Returns whether one of them can be asked."""
+        names, now = list(names), _now()
+        for name in names:
+            self.health.needed(name, now)
+        due = []
+        for path in filter(None, map(self._paths.get, names)):
+            if not self.health.reason(path.name):
+                path.recovered.set()
+            elif path.probe or now - path.probed_at >= self._timing.reprobe_s_min:
+                due.append(path)
+        await asyncio.gather(*(self._probe(path, Probe.SAMPLE, self._timing.late_s_max) for path in due))
+        return not all(map(self.health.reason, names))
+
+    def _doubt(self, name: str, probe: Probe, cut: Callable[[str], None]) -> None:
+        self.look([name], probe)
+        if reason := self.health.reason(name):
+            cut(reason)
+        elif path := self._paths.get(name):
+            path.cuts.append(cut)
+
+    async def _watch(self, path: _Path) -> None:
+        """Probe a peer until it passes."""
+        name, timing, health = path.name, self._timing, self.health
+        pause_s, size = timing.reprobe_s_min, -1
+        try:
+            while size < path.size and not health.reason(name):  # a larger sample may be requested meanwhile
+                size = path.size
+                within_s = None if size == Probe.COMPARE else timing.probe_factor * self.late_s
+                await self._probe(path, size, within_s, self.late_s)
+            failed_at = _now()
+            # After a timeout, try again at once with more time. When a rollout starts, links are full and nodes are
+            # busy, and each moment in which such a peer is down can cost a copy from the registry.
+            if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
+                await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
+            while health.reason(name):
+                path.recovered.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(failed_at + pause_s):
+                        await path.recovered.wait()
+                        continue
+                await self._probe(path, path.size, timing.probe_s_max)
+                failed_at, pause_s = _now(), min(2 * pause_s, timing.reprobe_s_max)
+        finally:
+            del self._paths[name]
+
+    def _probe(
+        self, path: _Path, size: int, within_s: float | None, connect_s: float | None = None, *, counts: bool = True
+    ) -> Awaitable[object]:
+        """Wait for the running probe of a peer, or for a new one. That starts at once, while the path has a watch."""
+        if path.probe is None:
+            connect_s = connect_s or self._timing.connect_s
+            path.probe = asyncio.create_task(self._run_probe(path, size, within_s, connect_s, counts=counts))
+        return asyncio.wait([path.probe])
+
+    async def _run_probe(
+        self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
+    ) -> None:
+        """Download a sample `within_s`, and then compare if `size` asks for it."""
+        name, health = path.name, self.health
+        began = path.probed_at = _now()
+        was_down = bool(health.reason(name))
+        try:
+            if within_s is not None:
+                async with self.deadlines.timeout(within_s) as path.deadline:
+                    await self._fetch_sample(name, min(size, Probe.SAMPLE), connect_s)
+            if size == Probe.COMPARE and (reason := await self._compare(name, connect_s)):
+                health.probe_trickled(name, reason, began, _now())
+            else:
+                health.probe_passed(name)
+        except TimeoutError:
+            if size == Probe.SAMPLE:
+                path.size = Probe.COMPARE  # large packets are lost, or it is slow
+            health.probe_failed(name, f"it did not answer within {_now() - began:.1f} s", began, counts=counts)
+        except UnavailableError as error:
+            health.probe_failed(name, str(error), began, counts=counts)
+            if isinstance(error, UnreachableError):
+                self._questions.end(name)
+        except OSError as error:  # this node has no free descriptor, which says nothing about the peer
+            log.debug("cannot probe %s: %s", name, error)
+        finally:
+            path.probe = path.deadline = None
+        self._apply(path, was_down=was_down)
+
+    def _apply(self, path: _Path, *, was_down: bool) -> None:
+        """Log a changed verdict, and end whatever waits for a peer that is down."""
+        name = path.name
+        if reason := self.health.reason(name):
+            if not was_down and self.health.trickles(name):
+                log.warning("peer %s sends next to nothing, and is not asked until it recovers: %s", name, reason)
+            elif not was_down:
+                log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
+            self._requests.end(name)
+            while path.cuts:
+                path.cuts.pop()(reason)
+        elif was_down:
+            log.info("peer %s can be reached again", name)
+            path.recovered.set()
+
+    async def _compare(self, name: str, connect_s: float) -> str:
+        """Download the larger sample in a time that another peer's sample sets. Returns why that failed, or ""."""
+        others = [other for other in self._members() if other != name and not self.health.reason(other)]
+        other = random.Random().choice(others) if others else None  # noqa: S311 - any will do
+        began = _now()
+
+        async def set_limit(deadline: Deadline) -> None:
+            if other is not None:
+                with suppress(UnavailableError):
+                    await self._fetch_sample(other, Probe.COMPARE, connect_s)
+                    deadline.change(self.health.sample_s(_now() - began))
+
+        with suppress(TimeoutError):
+            async with self.deadlines.timeout(self._timing.sample_s_max) as deadline:
+                setting = asyncio.create_task(set_limit(deadline))
+                try:
+                    await self._fetch_sample(name, Probe.COMPARE, connect_s)
+                    return ""
+                finally:
+                    setting.cancel()
+        return f"it sent too little in {_now() - began:.1f} s" + (f", and {other} enough" if other else "")
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

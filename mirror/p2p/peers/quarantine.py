@@ -1,0 +1,282 @@
+"""Which sources served wrong bytes. Only a wrong hash excludes a source.
+
+A blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits. If the runtime downloads
+a whole blob, does not commit it and asks for it again, the bytes may have been wrong. The disk may also have been full,
+or the user may have cancelled the pull. So the blob is only *in doubt*:
+
+- Its next deliveries are hashed.
+- Its origins are *suspects*. They are used after all other sources, so that wrong bytes fail one pull and not two.
+- `mirror.p2p.peers.audit` hashes each suspect's copy, and then clears the suspect or blames it.
+
+A delivery starts with a request for the whole blob. Ranges can complete one, as when a runtime resumes or downloads in
+parallel, but a client that reads only ranges makes no delivery. Neither do clients that keep their images outside this
+node's store, such as podman.
+
+A *blamed* source is not asked for that digest for `BLAME_S`, nor for any digest once it has `DIGESTS_MAX` wrong ones.
+Only origins (a complete holder, or the registry) are blamed, never a *relay* that passed the bytes on. A relay may have
+switched sources after it named its origins, so the relays are asked for them again before the retry.
+
+Time is an argument of the constructor; nothing here does I/O but log.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from mirror.stores import ContentAdded, ContentRemoved
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from mirror.core.observability.metrics import QuarantineObserver
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import Holder, Index
+    from mirror.stores import StoreEvent
+
+COMMIT_S: Final = 0.5
+"""How long a runtime may take to commit before another request for the object counts as a retry. Too short costs a
+needless hash; too long lets a quick retry get the same bytes again."""
+SUSPECT_S: Final = 600.0
+"""How long a delivery that was not committed is remembered, and its origins are suspect."""
+BLAME_S: Final = 300.0
+LISTS_MAX: Final = 64
+"""For how many responses of one digest the lists of origins are followed as they grow. Older ones are merged."""
+DIGESTS_MAX: Final = 3
+"""How many wrong digests make a bad member: one may be a bad sector, three are a bad disk."""
+CASES_MAX: Final = 1024
+"""How many deliveries are remembered. The oldest is dropped first."""
+
+log = logging.getLogger("mirror.suspicion")
+
+
+Lists: TypeAlias = tuple[list[str], list[str]]
+"""Origins and relays."""
+
+
+class Given(NamedTuple):
+    """The origins of a blob, and its relays."""
+
+    givers: frozenset[str] = frozenset()
+    relays: frozenset[str] = frozenset()
+
+
+class TrustedIndex:
+    """An index without the holders that are suspect or blamed."""
+
+    def __init__(self, index: Index, quarantine: Quarantine) -> None:
+        self._index = index
+        self._quarantine = quarantine
+        self.me = index.me
+        self.member = index.member
+
+    def holders(self, digest: Digest) -> Sequence[Holder]:
+        """The visible holders of a digest that may be asked for it."""
+        return self._quarantine.trusted(digest, self._index.holders(digest))
+
+    def suspects(self, digest: Digest) -> Sequence[Holder]:
+        """The visible holders of a digest that are suspect, but not blamed."""
+        return self._quarantine.suspects(digest, self._index.holders(digest))
+
+    def may_give(self, name: str, digest: Digest) -> bool:
+        """Whether a member may be asked for a digest, holder or not."""
+        member = self.member(name)
+        return member is not None and bool(self._quarantine.trusted(digest, [member]))
+
+
+@dataclass(slots=True)
+class _Case:
+    """The last delivery of one digest, and the suspects of earlier ones.
+
+    `lists` has the origins and relays of each response, and may grow after it has ended: other nodes may still
+    read the transfer. `relays` passed on the suspects' bytes. The `cleared` holders were audited and are correct.
+
+    A delivery is complete when the `whole` blob was requested, its end was sent, and the last response has ended: a
+    runtime that downloads ranges in parallel may get the end first.
+    """
+
+    since: float
+    lists: list[Lists] = field(default_factory=list)
+    whole: bool = False
+    delivered_at: float | None = None
+    verified: bool = True
+    committed: bool = False
+    in_doubt: bool = False
+    suspects: set[str] = field(default_factory=set)
+    cleared: set[str] = field(default_factory=set)
+    relays: set[str] = field(default_factory=set)
+    relays_asked: bool = False
+
+    def begin(self) -> None:
+        """Another delivery begins."""
+        self.lists = []
+        self.whole = False
+        self.delivered_at = None
+        self.verified = True
+
+    def given(self) -> Given:
+        """The origins and relays of the last delivery."""
+        origins = chain.from_iterable(origins for origins, _ in self.lists)
+        return Given(frozenset(origins), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
+
+    def suspect(self, given: Given) -> None:
+        """Some of these may have served wrong bytes."""
+        self.in_doubt = True
+        self.suspects |= given.givers - self.cleared
+        self.relays |= given.relays
+        self.relays_asked &= not given.relays
+
+
+class Quarantine:
+    """What this node knows of wrong bytes. `answering_since` is when the runtime came up; None while it is down."""
+
+    def __init__(
+        self, clock: Callable[[], float], answering_since: Callable[[], float | None], observer: QuarantineObserver
+    ) -> None:
+        self._clock = clock
+        self._answering_since = answering_since
+        self._observer = observer
+        self._cases: OrderedDict[Digest, _Case] = OrderedDict()
+        self._blamed: dict[str, dict[Digest, float]] = {}
+
+    def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
+        """A response to the runtime starts: the whole blob, or a `partial` range. The lists may grow afterwards."""
+        case = self._case(digest, keep=True)
+        if not case.in_doubt:  # a large blob may take most of `SUSPECT_S`
+            case.since = self._clock()
+            self._cases.move_to_end(digest)
+        case.whole |= not partial
+        if not any(each[0] is lists[0] for each in case.lists):
+            case.lists.append(lists)
+        if len(case.lists) > LISTS_MAX:
+            oldest, second = case.lists[:2]
+            case.lists[:2] = [([*{*oldest[0], *second[0]}], [*{*oldest[1], *second[1]}])]
+
+    def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool, partial: bool = False) -> None:
+        """A response to the runtime has ended. A range adds to the earlier responses."""
+        self.gives(digest, lists, partial=partial)
+        case = self._cases[digest]
+        case.verified &= verified
+        if (to_end and case.whole) or case.delivered_at is not None:
+            case.delivered_at = self._clock()
+        if case.committed:  # the store reported it before the response ended
+            self.committed(digest)
+
+    def doubted(self, digest: Digest, *, from_start: bool) -> bool:
+        """The runtime requests a blob that the store lacks. Returns whether to hash it."""
+        case = self._case(digest)
+        if case.delivered_at is not None and case.delivered_at > self._clock() - COMMIT_S:
+            return case.in_doubt  # it may be committed yet
+        up_since = self._answering_since()  # a runtime that was down could not commit
+        uncommitted = case.delivered_at is not None and up_since is not None and up_since <= case.delivered_at
+        if uncommitted and not case.verified:
+            given = case.given()
+            case.suspect(given)
+            self._observer.suspected()
+            log.warning(
+                "%s came from %s, and the runtime did not commit it (a full disk, or wrong bytes?); hashing the retry",
+                digest,
+                ", ".join(sorted(given.givers)),
+            )
+        if uncommitted or from_start:
+            case.begin()
+        return case.in_doubt
+
+    def given(self, digest: Digest) -> Given:
+        """The origins that this node reports as a relay: the blamed ones, or else the suspects, or else all."""
+        if to_blame := frozenset(name for name in list(self._blamed) if digest in self._still_blamed(name)):
+            return Given(to_blame)
+        case = self._case(digest)
+        return Given(frozenset(case.suspects), frozenset(case.relays)) if case.suspects else case.given()
+
+    def to_ask(self, digest: Digest) -> set[str]:
+        """The relays to ask for the origins of a blob in doubt. They are returned once for each failed delivery."""
+        case = self._case(digest)
+        were_asked, case.relays_asked = case.relays_asked, True
+        return set() if were_asked else set(case.relays)
+
+    def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool = True) -> None:
+        """The relays named these origins. `all_said` is ignored: an audit decides who is to blame."""
+        case = self._case(digest)
+        case.suspects |= set(givers) - case.cleared
+
+    def clear(self, digest: Digest, name: str) -> None:
+        """A suspect's copy has the right hash."""
+        log.info("the copy of %s on %s is correct", digest, name)
+        case = self._case(digest)
+        case.suspects.discard(name)
+        case.cleared.add(name)
+
+    def heard(self, event: StoreEvent) -> None:
+        """Handle an event of the runtime's store."""
+        if not self._cases:
+            return  # a listing may have 100,000 objects
+        if isinstance(event, ContentAdded):
+            self.committed(event.digest)
+        elif isinstance(event, ContentRemoved):  # its next delivery has other origins
+            self._cases.pop(event.digest, None)
+
+    def committed(self, digest: Digest) -> None:
+        """The runtime's store has the blob, so its last delivery was correct."""
+        case = self._case(digest)
+        if case.delivered_at is None:
+            case.committed = True
+        else:
+            del self._cases[digest]
+
+    def blame(self, digest: Digest, givers: Iterable[str], relays: Iterable[str] = ()) -> None:
+        """Bytes from these origins have the wrong hash. With several origins, or relays, all are only suspects."""
+        names, given = sorted(set(givers)), Given(frozenset(givers), frozenset(relays))
+        if len(names) > 1 or given.relays:
+            case = self._case(digest, keep=True)
+            case.cleared.clear()
+            case.suspect(given)
+        elif names and digest not in self._still_blamed(names[0]):
+            self._observer.blamed()
+            log.error(
+                "%s gave wrong bytes for %s, and is not asked for it for %.0f s; if that happens again, check its disk",
+                names[0],
+                digest,
+                BLAME_S,
+            )
+            self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
+
+    def blames_upstream(self, digest: Digest) -> bool:
+        """Whether the registry sent wrong bytes for a blob."""
+        return not self._may("upstream", digest)
+
+    def trusted(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
+        """The holders that are neither suspect nor to blame for the digest."""
+        suspects = self._case(digest).suspects
+        return [each for each in holders if each.target.name not in suspects and self._may(each.target.name, digest)]
+
+    def suspects(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
+        """The holders that are suspect for the digest, but not blamed."""
+        suspects = self._case(digest).suspects
+        return [each for each in holders if each.target.name in suspects and self._may(each.target.name, digest)]
+
+    def _may(self, name: str, digest: Digest) -> bool:
+        blamed = self._still_blamed(name)
+        return digest not in blamed and len(blamed) < DIGESTS_MAX
+
+    def _still_blamed(self, name: str) -> dict[Digest, float]:
+        now = self._clock()
+        blamed = {digest: until for digest, until in self._blamed.pop(name, {}).items() if until > now}
+        if blamed:
+            self._blamed[name] = blamed
+        return blamed
+
+    def _case(self, digest: Digest, *, keep: bool = False) -> _Case:
+        """The digest's case. If there is none, an empty one, which is remembered only with `keep`."""
+        now = self._clock()
+        while self._cases and next(iter(self._cases.values())).since <= now - SUSPECT_S:
+            self._cases.popitem(last=False)
+        case = self._cases.get(digest) or _Case(now)
+        if keep:
+            self._cases[digest] = case
+            if len(self._cases) > CASES_MAX:
+                self._cases.popitem(last=False)
+        return case

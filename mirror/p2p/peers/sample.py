@@ -1,0 +1,40 @@
+"""A sample of bytes that one node downloads from another, to find out whether large packets arrive.
+
+    GET /-/sample?bytes=16384    so many bytes, all zero
+
+An agent that does not serve samples answers 404, which at least shows that it can be reached.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from starlette.responses import Response
+from starlette.routing import Route
+
+from mirror.p2p.peers.health import Probe
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+PATH: Final = "/-/sample"
+SAMPLE_BYTES: Final = Probe.SAMPLE.value
+SAMPLE_BYTES_MAX: Final = 1024 * 1024
+APART_HEADER: Final = "Skvaller-Body-Apart"
+"""Says that the body starts a packet of its own. Agents of 0.1.0 send it in one packet with the head."""
+
+_NUMBER = re.compile(r"\d{1,7}", re.ASCII)
+
+
+def sample_route() -> Route:
+    """The route that serves samples on the peer port."""
+
+    async def sample(request: Request) -> Response:
+        wanted = request.query_params.get("bytes", "")
+        size = int(wanted) if _NUMBER.fullmatch(wanted) else SAMPLE_BYTES
+        return Response(
+            bytes(min(size, SAMPLE_BYTES_MAX)), headers={APART_HEADER: "1"}, media_type="application/octet-stream"
+        )
+
+    return Route(PATH, sample, methods=["GET"])

@@ -1,0 +1,549 @@
+"""The peers as a source: the gossiped index names the holders of an object, and they are asked over HTTP.
+
+`mirror.p2p.peers.ranking` puts them in order, and `mirror.p2p.peers.health` says which of them can be asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Final, TypeVar
+from urllib.parse import quote
+
+from mirror.core.content.http_response import OPENED, read_head, read_length, read_media_type
+from mirror.core.content.source import Content, MemoryBody, ObservedBody, read_all
+from mirror.core.content.trace import What
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, open_verified
+from mirror.core.errors import (
+    CorruptError,
+    FullError,
+    NotFoundError,
+    NotYetError,
+    RefusedError,
+    SourceError,
+    TooSlowError,
+    UnavailableError,
+)
+from mirror.core.oci import Descriptor, Digest, Kind
+from mirror.p2p.cluster.protection import Protection
+from mirror.p2p.peers.client import PeerClient, PeerResponse
+from mirror.p2p.peers.connection import UnreachableError
+from mirror.p2p.peers.headers import (
+    ALTERNATIVES_HEADER,
+    ALTERNATIVES_MAX,
+    GIVERS_HEADER,
+    ID_HEADER,
+    LINEAGE_HEADER,
+    LINEAGE_MAX,
+    LOAD_HEADER,
+    MAC_HEADER,
+    ONLY_READER_HEADER,
+    PROTECTION_HEADER,
+    READER_HEADER,
+    SOURCE_HEADER,
+    TAKES_PIECES_HEADER,
+    WAITED_HEADER,
+    Load,
+    read_names,
+)
+from mirror.p2p.peers.health import TIMING
+from mirror.p2p.peers.hedging import Patience, Race
+from mirror.p2p.peers.probes import Paths
+from mirror.p2p.peers.ranking import Search
+from mirror.p2p.peers.sample import PATH as SAMPLE_PATH
+from mirror.p2p.peers.sample import SAMPLE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+
+    from mirror.core.content.source import Body, Request, Source
+    from mirror.core.oci import Repository
+    from mirror.p2p.cluster.members import Holder, Index
+    from mirror.p2p.peers.download import AskUploader, DownloadWatch
+    from mirror.p2p.peers.mac import PeerMac
+    from mirror.p2p.peers.ranking import PeerRanking
+    from mirror.p2p.peers.tls import PeerTls
+
+log = logging.getLogger("mirror.peers")
+
+TRIES_MAX: Final = 4
+"""How many holders are asked for one object."""
+CANDIDATES_MAX: Final = 16
+"""From how many holders those are chosen. A full peer moves the ones that it names to the front."""
+
+LOOK_AT: Final = 3
+"""When a holder is late, so many others are probed too: the cause may not be its own."""
+
+HOPS_MAX: Final = 40
+"""How many peers are asked on the way down a chain or tree. A chain has `mirror.p2p.peers.upload_slots.CHAIN_MAX`
+nodes, a tree's depth is the logarithm of its size, and some nodes are asked twice.
+"""
+HOPS_S: Final = TIMING.hops_s
+HOPS_S_MAX: Final = TIMING.hops_s_max
+"""The defaults, under their released names."""
+
+EXTRA_SLOT_WAIT_S: Final = 30.0
+"""An agent adds this to the wait that it reports for a tiny blob, and for a small one while it lags. That earns it an
+upload slot beyond the usual ones: the upload costs the peer little more than a refusal, and a retry takes longer."""
+
+PART_BYTES_MAX: Final = 128 * 1024
+"""The limit for a member's description of its part in a rollout, which has a few hundred names at most."""
+
+T = TypeVar("T", bound="Content | Descriptor")
+
+
+class Peers:
+    """Content from other nodes (a `Source`), by digest only. Requests carry this node's `name`, for display.
+
+    `fetched` gets a peer's zone and the number of bytes that came from it. `protection` returns the rules for private
+    images that this node enforces, and `members` the names of all other members. Sources that share a `ranking`
+    have to share their `paths` too, or each counts this agent's lag, and cannot probe a peer that the other found down.
+    """
+
+    def __init__(
+        self,
+        index: Index,
+        mac: PeerMac | None,
+        ranking: PeerRanking,
+        name: str = "",
+        *,
+        fetched: Callable[[str, int], None] = lambda _zone, _size: None,
+        tls: PeerTls | None = None,
+        protection: Callable[[], Protection] = Protection,
+        members: Callable[[], Iterable[str]] = tuple,
+        paths: Paths | None = None,
+    ) -> None:
+        self._index = index
+        self._fetched = fetched
+        self._mac = mac
+        self._ranking = ranking
+        self._name = name
+        self._protection = protection
+        self._timing = ranking.health.timing
+        self._patience = Patience(self._timing)
+        self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
+        self._client = PeerClient(tls, self.paths.deadlines.timeout, self._timing)
+        self.received_bytes = self._client.received_bytes
+        self.refused = 0
+        """How many requests peers refused because they do not accept this node as a member."""
+
+    async def __aenter__(self) -> Peers:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.paths.aclose()
+        await self._client.aclose()
+
+    async def resolve(self, request: Request, holders: Sequence[Holder] = ()) -> Descriptor:
+        """Ask these holders in turn to describe the digest; by default those in the index."""
+
+        async def describe(holder: Holder) -> Descriptor:
+            answer = await self._ask("HEAD", holder, request)
+            try:
+                return Descriptor(read_media_type(request, answer), request.digest, read_length(answer))
+            finally:
+                await answer.aclose()
+
+        return await self._in_turn(
+            holders or self._holders(request), request, Search(), describe, TRIES_MAX, hedges=True
+        )
+
+    async def open(self, request: Request, holders: Sequence[Holder] = ()) -> Content:
+        """Open the digest at one of these holders, by default those in the index. Small objects come back verified."""
+
+        ask = partial(self.open_at, request=request)
+        return await self._in_turn(holders or self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
+
+    async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
+        """Open the digest at one of these holders, or at a peer that they name. `search` records what was found.
+
+        A full peer names its downloaders. A peer that expects its first bytes is asked again after the others. Raises
+        `FullError` or `NotYetError` if a peer only lacked a slot or bytes, otherwise the last `SourceError`.
+        """
+        clock = asyncio.get_running_loop().time
+        began = clock()
+
+        def ask(holder: Holder) -> Awaitable[Content]:
+            return self.open_at(holder, request, search.waited_s + clock() - began, search.ask_uploader)
+
+        # A blob that is verified first has arrived whole when the peer has answered, so hedging would fetch it twice.
+        hedges = request.hashes and request.kind is Kind.BLOB
+        if request.slot_at:
+            holders = [holder for holder in holders if holder.target.name == request.slot_at] or holders
+        return await self._in_turn(holders, request, search, ask, HOPS_MAX, hedges=hedges)
+
+    async def reopen(self, request: Request) -> bool:
+        """Probe the holders that are down, for a request that has no other source. Returns whether one is up."""
+        closed = [each.target.name for each in self._holders(request) if not self.paths.is_open(each.target.name)]
+        return await self.paths.reopen(closed[:CANDIDATES_MAX])
+
+    async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
+        """Ask a member about its part in a rollout (`mirror.p2p.coordination.rollout_view`). Raises `UnavailableError`.
+
+        With `anyway` it is asked even if it is down. The connection is closed, because the pool is for content.
+        """
+        ask = self._ask_directly if anyway else self._send
+        answer = await ask("GET", holder, path, {"Connection": "close"})
+        if answer.status != 200:
+            await answer.aclose()
+            raise UnavailableError(f"it answered {answer.status}")
+        return await read_all(answer, PART_BYTES_MAX)
+
+    async def ask_for_piece(self, holder: Holder, path: str, repositories: Iterable[Repository]) -> PeerResponse:
+        """Ask a member for pieces of blobs in these repositories (`mirror.p2p.pieces.messages`).
+
+        Raises `UnavailableError`, or `NotFoundError` if the member does not enforce the rules for private images.
+        """
+        return await self._send("GET", holder, path, self._headers(holder, repositories))
+
+    def took(self, name: str, size: int) -> None:
+        """Count the bytes of a piece that came from a member."""
+        holder = self._index.member(name)
+        self._fetched(holder.zone if holder else "", size)
+
+    def alternatives(self, digest: Digest) -> list[str]:
+        """The names of the members that this node would ask for the digest, best first."""
+        ranked = self._ranking.ranked(self._index.holders(digest))
+        return [holder.target.name for holder in islice(ranked, ALTERNATIVES_MAX)]
+
+    def _holders(self, request: Request) -> list[Holder]:
+        holders = [each for each in self._index.holders(request.digest) if each.target.name not in request.left_out]
+        if not holders:
+            request.trace.note(What.ABSENT, "peer")
+        return holders
+
+    async def _in_turn(
+        self,
+        holders: Sequence[Holder],
+        request: Request,
+        search: Search,
+        ask: Callable[[Holder], Awaitable[T]],
+        tries: int,
+        *,
+        hedges: bool,
+    ) -> T:
+        """The first successful answer of these holders and of the peers that full ones name; see `open_from`.
+
+        If it `hedges`, a late peer races with the next one. That stops once a peer was full or had nothing yet, because
+        the peers that it names may be waiting for bytes themselves.
+        """
+        failure: UnavailableError | None = None
+        soon: FullError | NotYetError | None = None
+        candidates = self._candidates(holders)
+        heard_of = {holder.target.name for holder in candidates}
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        async with Race(ask, _discard, self._patience) as race:
+            while True:
+                candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
+                limit_s = self._timing.hops_s if soon else self._timing.hops_s_max
+                goes_on = bool(candidates and tries) and clock() - began <= limit_s
+                if not (goes_on or race.running):
+                    break
+                may_hedge = hedges and goes_on and not soon and not self._is_lagging()
+                answered = await race.next(may_hedge=may_hedge) if race.running else None
+                if answered is None:
+                    if race.running:
+                        request.trace.note(What.HEDGED, "peer")
+                    race.start(candidates.pop(0))
+                    tries -= 1
+                    continue
+                holder, answer = answered
+                try:
+                    return answer.result()
+                except NotFoundError:
+                    request.trace.note(What.STALE, "peer", holder.target.name)
+                    search.absent.add(holder.target.name)
+                    request.missed.add(holder.target.name)
+                except NotYetError as error:
+                    soon = error
+                    search.barren.add(holder.target.name)
+                    candidates.append(holder)
+                except FullError as error:
+                    request.trace.note(What.FULL, "peer", holder.target.name)
+                    soon = error
+                    if error.in_pieces:
+                        search.in_pieces = holder
+                        raise
+                    named = [other for other in candidates if other.target.name in error.alternatives]
+                    new = [name for name in error.alternatives if name not in heard_of | request.left_out]
+                    heard_of.update(new)
+                    named += [
+                        each for each in map(self._index.member, new) if each and search.zone in (None, each.zone)
+                    ]
+                    candidates = named + [other for other in candidates if other not in named]
+                except UnavailableError as error:
+                    failure = self._note(holder, request, error)
+                    search.lost.add(holder.target.name)
+                    request.missed.add(holder.target.name)
+        raise soon or failure or self._no_holder_error(request, holders)
+
+    def _is_lagging(self) -> bool:
+        return self.paths.health.is_lagging(asyncio.get_running_loop().time())
+
+    def _candidates(self, holders: Sequence[Holder]) -> list[Holder]:
+        """The best of these holders that are not down, in order."""
+        ranked = (each for each in self._ranking.ranked(holders) if not self.paths.health.reason(each.target.name))
+        return list(islice(ranked, CANDIDATES_MAX))
+
+    def _no_holder_error(self, request: Request, holders: Sequence[Holder]) -> SourceError:
+        """The error for a request that has no holder to ask."""
+        if all(self.paths.is_open(holder.target.name) for holder in holders):
+            return NotFoundError(f"no peer has {request.digest}")
+        request.trace.note(What.UNAVAILABLE, "peer")
+        return UnavailableError(f"no peer that has {request.digest} can be reached")
+
+    async def fetch_sample(self, holder: Holder, size: int, connect_s: float | None = None) -> Mapping[str, str]:
+        """Download a sample from a member, even if it is down, and return the headers. Raises `UnavailableError`.
+
+        It uses a new connection, because on an idle one a busy peer and a dead one look the same.
+        """
+        path = f"{SAMPLE_PATH}?bytes={size:d}"
+        answer = await self._ask_directly(
+            "GET", holder, path, {"Connection": "close"}, connect_s or self._timing.connect_s
+        )
+        await read_all(answer, SAMPLE_BYTES_MAX)
+        return answer.headers
+
+    async def _fetch_sample(self, name: str, size: int, connect_s: float) -> None:
+        """See `mirror.p2p.peers.probes`. A member that has left passes every probe."""
+        if (holder := self._index.member(name)) is None:
+            return
+        if size:
+            await self.fetch_sample(holder, size, connect_s)
+        else:
+            await self._client.knock(holder.url, connect_s)
+
+    async def open_at(
+        self, holder: Holder, request: Request, waited_s: float = 0.0, ask_uploader: AskUploader | None = None
+    ) -> Content:
+        """Open the digest at exactly this peer. Raises `SourceError`."""
+        watch = None
+
+        async def open_part(part: Request) -> Content:
+            nonlocal watch
+            answer = await self._ask("GET", holder, part, waited_s)
+            try:
+                content = self._content(holder, part, answer)
+            except SourceError:
+                await answer.aclose()
+                raise
+            watch = self.paths.carries(holder.target.name, answer, complete=content.source == "peer")
+            watch.positions, watch.ask_uploader = content.positions or range(0), ask_uploader
+            return content
+
+        content = await open_verified(open_part, request)
+        if isinstance(content.body, MemoryBody):
+            self._fetched(holder.zone, len(content.body.data))
+            return content
+        note = partial(self._note, holder, request)
+        content.body = content.stream = PeerBody(content.body, holder, self._ranking, self._fetched, note, watch=watch)
+        return content
+
+    def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
+        """Read a response's head. Raises `NotFoundError` if its bytes would come from this node itself."""
+        descriptor, positions, _ = read_head(request, answer)
+        if len(positions or ()) != answer.length and answer.status != 416:
+            raise UnavailableError("the peer sent more than the requested range")
+        lineage = (holder.target.name, *read_names(answer.headers.get(LINEAGE_HEADER), LINEAGE_MAX))
+        if self._index.me().name in lineage or len(lineage) > LINEAGE_MAX:
+            raise NotFoundError(f"{holder.target.name} has its bytes from this node, or from very far")
+        givers = read_names(answer.headers.get(GIVERS_HEADER), LINEAGE_MAX) or lineage[:1]
+        source = "peer" if answer.headers.get(SOURCE_HEADER, "store") == "store" else "peer_in_flight"
+        return Content(
+            descriptor,
+            positions,
+            answer,
+            "peer",
+            holder.target.name,
+            list(givers),
+            zone=holder.zone,
+            source=source,
+            lineage=lineage,
+            relays=[name for name in lineage if name not in givers],
+            only_reader=source == "peer" and answer.headers.get(ONLY_READER_HEADER) == "1",
+        )
+
+    def _headers(self, holder: Holder, repositories: Iterable[Repository]) -> dict[str, str]:
+        """The headers that describe this node. Raises `NotFoundError` if the holder must not be asked."""
+        protection, headers = self._protection(), {READER_HEADER: quote(self._name)}
+        if protection:
+            if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):
+                raise NotFoundError(f"{holder.target.name} does not enforce the rules for private images")
+            headers[PROTECTION_HEADER] = str(protection)
+        return headers
+
+    async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
+        repository = request.repository
+        path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
+        headers = {ID_HEADER: request.trace.id, **self._headers(holder, [repository])}
+        if request.range is not None and method == "GET":
+            headers["Range"] = str(request.range)
+        if request.size and request.size <= (VERIFY_FIRST_BYTES_MAX if self._is_lagging() else IN_MEMORY_BYTES_MAX):
+            waited_s += EXTRA_SLOT_WAIT_S
+        headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
+        headers |= {TAKES_PIECES_HEADER: "1"} if request.gaps is not None else {}
+
+        def others() -> list[str]:
+            candidates = self._candidates(self._index.holders(request.digest))
+            return [each.target.name for each in candidates[:LOOK_AT]]
+
+        answer = await self._send(method, holder, path, headers, others)
+        if load := Load.parse(answer.headers.get(LOAD_HEADER)):
+            self._ranking.hear(holder, load)
+        if answer.status in OPENED:
+            return answer
+        await answer.aclose()
+        if answer.status == 503 and ALTERNATIVES_HEADER in answer.headers:
+            names = read_names(answer.headers[ALTERNATIVES_HEADER], ALTERNATIVES_MAX)
+            raise FullError(names, in_pieces=TAKES_PIECES_HEADER in answer.headers)
+        if answer.status == 503 and "Retry-After" in answer.headers:
+            raise NotYetError("its first bytes have not come yet")
+        if answer.status == 403:
+            self.refused += 1
+        if answer.status == 404:
+            raise NotFoundError(f"{holder.target.name} no longer has {request.digest}")
+        raise UnavailableError(f"it answered {answer.status}")
+
+    async def _send(
+        self,
+        method: str,
+        holder: Holder,
+        path: str,
+        headers: dict[str, str],
+        others: Callable[[], Sequence[str]] = tuple,
+    ) -> PeerResponse:
+        async with self.paths.waiting(holder.target.name, others):
+            return await self._ask_directly(method, holder, path, headers)
+
+    async def _ask_directly(
+        self, method: str, holder: Holder, path: str, headers: dict[str, str], connect_s: float | None = None
+    ) -> PeerResponse:
+        if self._mac is not None:
+            headers[MAC_HEADER] = self._mac.sign(holder.target, method, path, headers.get("Range", ""))
+        connected = partial(self.paths.connected, holder.target.name)
+        return await self._client.ask(holder.url, method, path, headers, connect_s, connected=connected)
+
+    def _note(self, holder: Holder, request: Request, error: UnavailableError) -> UnavailableError:
+        """Record a failure, and return it with the holder's name."""
+        name = holder.target.name
+        self._ranking.fail(holder, error)
+        if isinstance(error, UnreachableError):
+            self.paths.look([name])
+        request.trace.note(What.CORRUPT if isinstance(error, CorruptError) else What.UNAVAILABLE, "peer", name)
+        log.warning("peer %s cannot serve %s: %s", name, request.digest, error)
+        return UnavailableError(f"peer {name}: {error}")
+
+
+class LastResort:
+    """The registries, and when they fail, the peers that were passed over: those that are down, then the `suspects`.
+
+    A blob that has suspects is in doubt, so the caller hashes it (`mirror.p2p.peers.quarantine`).
+    """
+
+    def __init__(
+        self, upstream: Source, peers: Peers, suspects: Callable[[Digest], Sequence[Holder]] = lambda _digest: ()
+    ) -> None:
+        self._upstream = upstream
+        self._peers = peers
+        self._suspects = suspects
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the registry does."""
+        return await self._first(request, self._upstream.resolve, self._peers.resolve)
+
+    async def open(self, request: Request) -> Content:
+        """As the registry does."""
+        return await self._first(request, self._upstream.open, self._peers.open)
+
+    async def _first(
+        self,
+        request: Request,
+        ask_upstream: Callable[[Request], Awaitable[T]],
+        ask_peers: Callable[[Request, Sequence[Holder]], Awaitable[T]],
+    ) -> T:
+        try:
+            return await ask_upstream(request)
+        except SourceError as error:
+            is_challenge = isinstance(error, RefusedError) and error.status == 401 and request.authorization is None
+            if is_challenge or not isinstance(request.reference, Digest):
+                raise
+            if isinstance(error, UnavailableError) and await self._peers.reopen(request):
+                with suppress(SourceError):
+                    return await ask_peers(request, ())
+            if suspects := [
+                each for each in self._suspects(request.digest) if each.target.name not in request.left_out
+            ]:
+                with suppress(SourceError):
+                    return await ask_peers(request, suspects)
+            raise error
+
+
+async def _discard(answer: Content | Descriptor) -> None:
+    if isinstance(answer, Content):
+        await answer.body.aclose()
+
+
+class PeerBody(ObservedBody):
+    """A download from a peer (a `mirror.core.content.source.Stream`). It counts as that peer's load until it is closed.
+
+    `note` records a failure. If the `watch` cut the download, the body raises `TooSlowError`.
+    """
+
+    def __init__(
+        self,
+        body: Body,
+        holder: Holder,
+        ranking: PeerRanking,
+        fetched: Callable[[str, int], None],
+        note: Callable[[UnavailableError], UnavailableError],
+        *,
+        watch: DownloadWatch | None = None,
+    ) -> None:
+        super().__init__(body)
+        self._holder = holder
+        self._ranking = ranking
+        self._fetched = fetched
+        self._note = note
+        self._watch = watch
+        self._open = True
+        self.left = False
+        ranking.begin(holder)
+
+    def took(self, size: int) -> None:
+        self._fetched(self._holder.zone, size)
+
+    @property
+    def came(self) -> int:
+        """See `Stream`."""
+        return self._body.came if isinstance(self._body, PeerResponse) else self.taken
+
+    def leave(self) -> None:
+        """See `Stream`."""
+        if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be reused
+            self.left = True
+            self._body.cut()
+
+    def leave_if_slow(self) -> None:
+        """See `Stream`."""
+        if self._watch is not None:
+            self._watch.judge_rate(lambda: self._piece)
+
+    def broke_off(self, error: UnavailableError) -> None:
+        if self.left:
+            return
+        if self._watch is not None and (slow := self._watch.error):
+            raise TooSlowError(str(self._note(slow)), hopeless=slow.hopeless) from error
+        raise self._note(error) from error
+
+    async def aclose(self) -> None:
+        """Release the connection."""
+        if self._open:
+            self._open = False
+            self._ranking.end(self._holder)
+            if self._watch is not None:
+                self._watch.close()
+            await super().aclose()

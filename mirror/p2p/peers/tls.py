@@ -1,0 +1,98 @@
+"""Optional mutual TLS between peers, with certificates that can be renewed without a restart.
+
+All members have certificates of one CA, which serves only this cluster: any certificate of it is a member's, whatever
+its name. Every request also carries the MAC of the cluster secret.
+
+The files are checked for each new connection, and read again if they have changed. If they cannot be read or do not
+match, the last good ones stay in use, because a renewal writes them one after the other. Each new
+connection then tries again: a lack of descriptors or permissions can pass while the files stay the same.
+"""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from dataclasses import dataclass
+from pathlib import Path
+
+from mirror.core.error_text import in_words
+from mirror.core.tls import tls_context
+
+log = logging.getLogger("mirror.peer_tls")
+
+
+class TlsFilesError(OSError):
+    """The files cannot be used at the start; says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """In PEM: this node's certificate (with what leads to the authority), its key, and the authority's certificates."""
+
+    certificate: Path
+    key: Path
+    authority: Path
+
+
+class PeerTls:
+    """Both sides' contexts, as the files are now. Raises `TlsFilesError`."""
+
+    def __init__(self, files: TlsFiles) -> None:
+        self._files = files
+        self._in_use = self._reported = self._state()
+        try:
+            self._server, self._client = self._read()
+        except (OSError, ValueError) as error:
+            raise TlsFilesError(f"the TLS files cannot be used: {in_words(error)}") from error
+        self._listener = _context(files, server_side=True)
+        self._listener.sni_callback = self._choose
+
+    def server_context(self) -> ssl.SSLContext:
+        """For a server as long as it runs: each connection gets the certificates of its time."""
+        return self._listener
+
+    def client_context(self) -> ssl.SSLContext:
+        """For one new connection."""
+        self._refresh()
+        return self._client
+
+    def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
+        self._refresh()
+        connection.context = self._server
+
+    def _refresh(self) -> None:
+        state = self._state()
+        if state == self._in_use:
+            return
+        try:
+            self._server, self._client = self._read()
+        except (OSError, ValueError) as error:
+            if state != self._reported:
+                self._reported = state
+                log.warning("the TLS files have changed and cannot be used, so the last good ones are: %s", error)
+        else:
+            self._in_use = state
+            log.info("the TLS files have changed, and are used from now on")
+
+    def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        return _context(self._files, server_side=True), _context(self._files, server_side=False)
+
+    def _state(self) -> object:
+        """What changes when a file does (a link of Kubernetes' to another one, too)."""
+        state: list[object] = []
+        for file in (self._files.certificate, self._files.key, self._files.authority):
+            try:
+                found = file.stat()
+            except OSError as error:
+                state.append(error.errno)
+            else:
+                state.append((found.st_ino, found.st_mtime_ns, found.st_size))
+        return state
+
+
+def _context(files: TlsFiles, *, server_side: bool) -> ssl.SSLContext:
+    certificate = files.certificate, files.key
+    context = tls_context(ca_files=[files.authority], certificate=certificate, server_side=server_side)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    return context

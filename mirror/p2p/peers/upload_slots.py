@@ -1,0 +1,234 @@
+"""Upload slots: how many blobs a node serves to its peers at a time. ASGI middleware of the peer listener.
+
+More uploads would only slow each other down. So a full node answers 503 at once, and names other nodes to ask: first
+those that read the same blob from it, because they can forward it while it arrives. The nodes thus form a chain, in
+which each sends the blob once. In a large zone they form a tree, in which each sends it twice, unless they exchange
+pieces (`mirror.p2p.pieces`). The status is never 429, which runtimes retry at once.
+
+- Manifests are small and need no slot.
+- The first reader of a blob that this node is still downloading needs none. It mostly waits, and refusing it would cost
+  a second copy from the registry.
+- A reader that has waited gets an extra slot, so that slow readers cannot starve it.
+- A node that this one gets the blob from receives a 404 at once. It would wait for its own bytes.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, Protocol
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import Response
+
+from mirror.core.errors import Code, error_body
+from mirror.core.http_server.request_limits import RefusalObserver
+from mirror.core.oci import Digest, InvalidDigestError
+from mirror.p2p.peers.headers import (
+    ALTERNATIVES_HEADER,
+    ALTERNATIVES_MAX,
+    ONLY_READER_HEADER,
+    READER_HEADER,
+    SOURCE_HEADER,
+    WAITED_HEADER,
+    Load,
+    read_member,
+    write_names,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+CHILDREN_MAX: Final = 2
+"""The readers of one blob in a tree. With `k` of them, a large rollout takes about `k` times as long as one upload."""
+FAR_CHILDREN_MAX: Final = 1
+"""How many of them may be in other zones: the nodes of this zone have no other source."""
+CHAIN_MAX: Final = 32
+"""The largest zone that forms a chain. In a longer one, a node that fails or is slow delays too many others."""
+WAIT_S: Final = 3.0
+"""A reader earns one extra slot each time it has waited this long. A lower value weakens the limit in a slow network,
+and a higher one brings readers closer to their fallback to the registry."""
+OVERTAKING_WAIT_S: Final = 90.0
+"""A node that overtakes a slow reader reports this wait (`mirror.p2p.coordination.overtaking`). That earns it a slot
+beside the slow one, also from another zone.
+"""
+WAITED_DIGITS_MAX: Final = 4
+"""No reader waits for hours, so a longer number is ignored."""
+ANSWERS_MAX: Final = 64
+"""The limit on open responses, unless there are more slots. It applies to extra slots and parallel ranges too."""
+FORWARDS_MAX: Final = 256
+"""How many unfinished blobs have a reader without a slot. A runtime downloads three layers of each image at a time."""
+
+
+class SlotsObserver(RefusalObserver, Protocol):
+    """Receives the node's load, for metrics."""
+
+    def uploading(self, uploads: int) -> None:
+        """So many slots are taken now."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the slots need to know about this node and its peers."""
+
+    alternatives: Callable[[Digest], Sequence[str]]
+    """The other holders of a blob, best first."""
+    lineage: Callable[[Digest], Collection[str]]
+    """The members through which this node is downloading a blob."""
+    near: Callable[[str], bool]
+    """Whether a member is in this node's zone."""
+    slow: Callable[[], bool]
+    """Whether a reader recently found this node too slow. New readers then try other nodes first."""
+    chains: Callable[[], bool] = lambda: False
+    """See `goes_in_chains`."""
+    holds: Callable[[Digest], bool] = lambda _digest: True
+    """Whether this node's store has a blob."""
+
+
+class UploadSlots:
+    """Admits `slots` uploads at a time, and reports the load in each response."""
+
+    def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: Surroundings) -> None:
+        self._app = app
+        self._observer = observer
+        self._slots = slots
+        self._surroundings = surroundings
+        self._rng = random.Random()  # noqa: S311 - spreads load
+        self._blobs: dict[Digest, _Blob] = {}
+
+    @property
+    def load(self) -> Load:
+        """How many slots are taken."""
+        return Load(sum(blob.slots for blob in self._blobs.values()), self._slots)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass the request on if it needs no slot or gets one, and refuse it otherwise."""
+        digest, load = requested_blob(scope), self.load
+
+        async def send_with_load(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), load.header]
+            await send(message)
+
+        if digest is None:
+            await self._app(scope, receive, send_with_load)
+        else:
+            await self._admit(digest, scope, receive, send_with_load)
+
+    async def _admit(self, digest: Digest, scope: Scope, receive: Receive, send: Send) -> None:
+        around, headers = self._surroundings, Headers(scope=scope)
+        reader, waited = read_member(headers.get(READER_HEADER)), headers.get(WAITED_HEADER, "")
+        extra = int(int(waited) / WAIT_S) if waited.isdecimal() and len(waited) <= WAITED_DIGITS_MAX else 0
+        forwards = sum(each.is_forwarded for each in self._blobs.values())
+        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not around.holds(digest))
+        others = self._others(digest, blob, reader)
+        prefers_others = others and not extra and around.slow()
+        if reader in around.lineage(digest):
+            await _refusal(Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it")(scope, receive, send)
+        elif prefers_others or not self._has_slot(blob, reader, extra) or self._has_enough(blob, reader, extra):
+            self._observer.refused("slots")
+            if reader and reader not in blob.redirected:
+                blob.redirected.append(reader)
+            names = {ALTERNATIVES_HEADER: write_names(others[:ALTERNATIVES_MAX])}
+            await _refusal(Code.UNAVAILABLE, "all upload slots are taken", names)(scope, receive, send)
+        else:
+            if not blob.readers:
+                send = _marking_only_reader(blob, reader, send)
+            elif blob.only_reader == reader and "range" not in headers:
+                blob.only_reader = None  # it starts again, and keeps a copy for others (`mirror.p2p.transfers.relay`)
+            self._blobs[digest] = blob
+            blob.readers.append(reader)
+            self._observer.uploading(self.load.uploads)
+            try:
+                await self._app(scope, receive, send)
+            finally:
+                blob.readers.remove(reader)
+                if not blob.readers:
+                    del self._blobs[digest]
+                self._observer.uploading(self.load.uploads)
+
+    def _has_slot(self, blob: _Blob, reader: str, extra: int) -> bool:
+        if blob.is_forwarded and not blob.readers:
+            return True
+        if sum(len(each.readers) - each.is_forwarded for each in self._blobs.values()) >= max(ANSWERS_MAX, self._slots):
+            return False
+        return (reader != "" and reader in blob.readers) or self.load.uploads < self._slots + extra
+
+    def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
+        """Whether a blob has as many readers as it may. A member that reads it already may open further ranges."""
+        near, readers = self._surroundings.near, set(blob.readers)
+        if reader in readers:
+            return False
+        alike = {each for each in readers if near(each) == near(reader)}
+        if not near(reader) and len(alike) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
+            return True
+        if self._surroundings.chains():
+            # A follower that retries was too far behind the only reader, so it starts a new chain.
+            return len(alike - {blob.only_reader if reader in blob.redirected else None}) > extra
+        return len(readers) >= CHILDREN_MAX + extra
+
+    def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
+        """The nodes to ask instead, best first. Readers come in random order, so that their subtrees grow evenly."""
+        around = self._surroundings
+        readers = list(dict.fromkeys(blob.readers))
+        self._rng.shuffle(readers)
+        readers.sort(key=lambda name: name == blob.only_reader)
+        # The node that was redirected just before this one is at the end of the chain, or on its way there. A retry
+        # gets the same name, because two nodes that wait for each other would get nothing.
+        before = takewhile(lambda name: name != reader, blob.redirected if around.chains() else ())
+        end = [name for name in before if around.near(name) == around.near(reader)][-1:]
+        names = dict.fromkeys((*end, *readers, *around.alternatives(digest)))
+        return [name for name in names if name not in ("", reader)]
+
+
+@dataclass(slots=True)
+class _Blob:
+    """The uploads of one blob."""
+
+    is_forwarded: bool
+    """This node was still downloading it, so one reader takes no slot."""
+    readers: list[str] = field(default_factory=list)
+    """One name for each open response; "" if the request had none."""
+    redirected: deque[str] = field(default_factory=lambda: deque(maxlen=CHAIN_MAX))
+    only_reader: str | None = None
+    """The member that was told that it reads alone. It keeps no copy for others."""
+
+    @property
+    def slots(self) -> int:
+        """One for each member, however many ranges it reads."""
+        return len({*self.readers} - {""}) + self.readers.count("") - self.is_forwarded
+
+
+def goes_in_chains(zone_size: int) -> bool:
+    """Whether the nodes of a zone of this size pass blobs along a chain."""
+    return zone_size <= CHAIN_MAX
+
+
+def requested_blob(scope: Scope) -> Digest | None:
+    """The digest in a GET of a blob. None for other requests, and for malformed ones, which the registry refuses."""
+    before, _, last = scope.get("path", "").rpartition("/")
+    try:
+        return Digest.parse(last) if scope.get("method") == "GET" and before.endswith("/blobs") else None
+    except InvalidDigestError:
+        return None
+
+
+def _marking_only_reader(blob: _Blob, reader: str, send: Send) -> Send:
+    """Tell the first reader of a stored blob that it reads alone. Other nodes want an unfinished blob as well."""
+
+    async def send_marked(message: Message) -> None:
+        if message["type"] == "http.response.start" and Headers(scope=message).get(SOURCE_HEADER) == "store":
+            blob.only_reader = reader
+            MutableHeaders(scope=message)[ONLY_READER_HEADER] = "1"
+        await send(message)
+
+    return send_marked
+
+
+def _refusal(code: Code, reason: str, headers: dict[str, str] | None = None) -> Response:
+    return Response(error_body(code, reason), code.status, headers, "application/json")

@@ -1,0 +1,439 @@
+"""Downloads blobs in pieces from all members that take part, by the rules of `mirror.p2p.pieces`.
+
+The herd sees this as the peers, and `PieceDownloader.open_from` chooses between a stream and pieces. A blob that few
+nodes want comes as a stream from one peer, which costs less. The rest comes in pieces once all peers that could stream
+it are full, or other nodes ask this one for pieces. Pieces go straight into the transfer's file (`Request.gaps`). They
+keep arriving after the body has ended early, while the resume loop looks for another source.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.chunks import GapsPiece, SocketPiece, read_piece
+from mirror.core.content.piece_state import Arrival
+from mirror.core.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable
+from mirror.core.content.source import Content
+from mirror.core.errors import FullError, LeftBehindError, NotFoundError, NotYetError, UnavailableError
+from mirror.core.oci import OCTET_STREAM, Descriptor
+from mirror.core.threads import NoThreadError
+from mirror.p2p.peers.connection import BODY_SILENCE_S
+from mirror.p2p.peers.headers import ALTERNATIVES_HEADER, ALTERNATIVES_MAX, GIVERS_HEADER, LINEAGE_MAX, read_names
+from mirror.p2p.peers.source import PeerBody
+from mirror.p2p.pieces.download_policy import DOWNLOADS_MAX, Contacts, Downloader
+from mirror.p2p.pieces.messages import OBJECTS_MAX, PIECE_HEADER, WantedObject, sent_offsets, write_question
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.piece_state import Wanted
+    from mirror.core.content.source import Body, Request
+    from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.peers.client import PeerResponse
+    from mirror.p2p.peers.quarantine import TrustedIndex
+    from mirror.p2p.peers.ranking import Search
+    from mirror.p2p.peers.source import Peers
+    from mirror.p2p.pieces.download_policy import Pace
+
+    _Asked = Sequence[tuple["_Download", Wanted]]
+
+FIRST_S: Final = 2.0
+"""How long the first piece may take to start. After that, the plan hears that no node has one yet."""
+CROWDED_OUT_S: Final = 4.0
+"""A blob that has waited this long while other pieces are moving is only queued, and its source is accepted. Until then
+the plan asks the coordinator again: the registry may have refused the leader."""
+SILENCE_S: Final = BODY_SILENCE_S
+"""How long a blob may get no bytes before its reader looks for another source."""
+DOUBTED_SILENCE_S: Final = 3.0
+"""The same while its leader is unreachable."""
+OVERDUE_S_MIN: Final = 0.5
+"""No piece is given up sooner: a lost packet or a busy process can delay it that long."""
+GATHER_BYTES: Final = 2 * 1024 * 1024
+GATHER_S: Final = 0.5
+"""A thread writes to the file once this many bytes have arrived, or any after this time. The delay costs little,
+because this node has other pieces to forward meanwhile."""
+GATHERS: Final = 3
+GATHER_S_MAX: Final = 2.0
+"""On a slow link the time grows up to this limit, so that a piece is written in about `GATHERS` parts."""
+
+log = logging.getLogger("mirror.peers")
+
+
+class PieceDownloader:
+    """The peers as the herd sees them. `own` has the members of this zone that take part."""
+
+    def __init__(
+        self, peers: Peers, index: TrustedIndex, own: Contacts, pace: Pace, *, zone: str, rng: random.Random
+    ) -> None:
+        self.resolve = peers.resolve
+        self.open = peers.open
+        self._peers = peers
+        self._index = index
+        self._pace = pace
+        self._rng = rng
+        self._own = own
+        self._zones = defaultdict(lambda: Downloader(Contacts(index.me().name, rng)), {zone: Downloader(own)})
+        self._downloads: dict[Gaps, _Download] = {}
+        self._loops: dict[str, asyncio.Task[None]] = {}  # by zone
+        self._requests: set[asyncio.Task[None]] = set()
+        self._unanswered: dict[object, asyncio.Event] = {}  # by member
+        self._changed = asyncio.Event()
+
+    async def aclose(self) -> None:
+        """Cancel all downloads."""
+        tasks = [*self._loops.values(), *self._requests]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
+        """As `Peers.open_from`, but in pieces if the request allows it and many nodes want the blob."""
+        if (gaps := request.gaps) is None:
+            return await self._peers.open_from(holders, request, search)
+        able = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
+        if able and (gaps.wanted or search.referred):
+            entry, gaps.wanted = self._rng.choice(able), True
+        else:
+            try:
+                return self._until_wanted(await self._peers.open_from(holders, request, search), request, gaps)
+            except FullError as error:
+                if search.in_pieces is None:
+                    raise
+                entry, gaps.wanted = search.in_pieces, True
+                self._zones[entry.zone].ask_first(self._taking_part(error.alternatives, entry.zone))
+        name, zone, start = entry.target.name, entry.zone, request.range.first if request.range else 0
+        self._zones[zone].contacts.hear(other.target.name for other in able if other.zone == zone)
+        download = self._start(_Download(request, gaps, name, zone, start))
+        try:
+            async with asyncio.timeout(FIRST_S):
+                while not (gaps.pieces.coming or gaps.reached > start or download.rest.failure):
+                    await gaps.changed()
+        except TimeoutError:
+            is_queued = download.is_queued or any(other.pieces.coming for other in self._downloads)
+            if not is_queued:
+                search.barren.add(name)
+            if not (search.progress or (is_queued and search.waited_s >= CROWDED_OUT_S)):
+                raise NotYetError("no node has a piece of it yet") from None
+        if download.rest.failure:
+            self._downloads.pop(gaps, None)
+            return await self._peers.open_from(holders, replace(request, gaps=None), search)
+        descriptor = Descriptor(OCTET_STREAM, request.digest, gaps.pieces.size)
+        origins = sorted({origin for names in gaps.givers.values() for origin in names})
+        return Content(
+            descriptor,
+            download.positions,
+            download,
+            "peer",
+            name,
+            origins,
+            zone=zone,
+            source="peer_in_flight",
+            lineage=(name,),
+        )
+
+    def _until_wanted(self, content: Content, request: Request, gaps: Gaps) -> Content:
+        """End a stream when other nodes want the blob too. The resume loop then continues with pieces."""
+        stream = content.body
+        if not (content.positions and isinstance(stream, PeerBody) and self._taking_part([content.holder])):
+            return content
+        rest = replace(content, stream=None, only_reader=False)
+
+        async def in_pieces(position: int) -> Content | None:
+            if not (stream.left and gaps.wanted):
+                return None
+            await stream.aclose()
+            download = self._start(_Download(request, gaps, rest.holder, rest.zone, position))
+            return replace(rest, positions=download.positions, body=download)
+
+        content.successor, gaps.on_wanted = in_pieces, stream.leave
+        if gaps.wanted:
+            stream.leave()
+        return content
+
+    def _start(self, download: _Download) -> _Download:
+        """Ask the download's entry for a piece, and other members from then on."""
+        gaps, zone, digest = download.gaps, download.zone, download.request.digest
+        log.info("%s comes in pieces from byte %d on, since many want it", digest, download.positions.start)
+        if not self._downloads:
+            self._pace.forget()
+            self._zones[zone].began()
+        self._downloads[gaps] = download
+        gaps.resume()
+        self._zones[zone].contacts.hear([download.entry])
+        if (wanted := self._pace.wanted(gaps.pieces, download.active_at)).bits:
+            self._ask(download.entry, self._zones[zone], [(download, wanted)])
+        self._changed.set()
+        if zone not in self._loops or self._loops[zone].done():
+            self._loops[zone] = asyncio.create_task(self._run(zone))
+        return download
+
+    async def _run(self, zone: str) -> None:
+        """Ask one member after another, as long as the zone has downloads."""
+        clock, downloader, paths = asyncio.get_running_loop().time, self._zones[zone], self._peers.paths
+        while downloads := self._unfinished(zone):
+            self._changed.clear()
+            downloader.allowance_s = paths.health.allowance_s(clock())
+            # A leader asks no other node, so its name would drop out of all lists of contacts.
+            entries = (each.entry for each in downloads if not (each.gaps.pieces.coming or each.rest.failure))
+            downloader.contacts.hear(entry for entry in entries if not paths.health.reason(entry))
+            wanted = ((each, self._pace.wanted(each.gaps.pieces, clock())) for each in downloads)
+            asked = [(each, pieces) for each, pieces in wanted if pieces.bits][:OBJECTS_MAX]
+            whom: str | float = clock() + 1.0
+            if asked and len(self._requests) < DOWNLOADS_MAX:
+                whom = downloader.whom(clock(), [(each.request.digest, pieces) for each, pieces in asked])
+            if whom in self._unanswered:  # another request would only add to its backlog
+                downloader.refused(clock())
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(clock() + downloader.late_s if isinstance(whom, str) else whom):
+                    await (self._ask(whom, downloader, asked) if isinstance(whom, str) else self._changed).wait()
+
+    def _unfinished(self, zone: str) -> list[_Download]:
+        """Forget finished downloads, fail silent ones, and return those of a zone.
+
+        Uploaders prefer the first blob, so the one that gets least comes first: it would fall back to the registry.
+        """
+        paths, now = self._peers.paths, asyncio.get_running_loop().time()
+        for gaps, each in list(self._downloads.items()):
+            silence_s = DOUBTED_SILENCE_S if paths.is_dead(each.doubted) else SILENCE_S
+            silence_s += paths.health.allowance_s(now)
+            if gaps.closed or gaps.in_order or gaps.pieces.whole:
+                del self._downloads[gaps]
+            elif now - each.active_at > silence_s and not each.rest.failure:
+                gaps.starved = True
+                each.fail(f"nothing came for {silence_s:g} s")
+        downloads = (each for each in self._downloads.values() if each.zone == zone)
+        return sorted(downloads, key=lambda each: (len(each.gaps.pieces.coming), each.active_at))
+
+    def _ask(self, name: str, downloader: Downloader, asked: _Asked) -> asyncio.Event:
+        """Fetch a piece from a member in the background. The event is set once the member has answered."""
+        answered = self._unanswered[name] = asyncio.Event()
+
+        def answer() -> None:
+            answered.set()
+            if self._unanswered.get(name) is answered:
+                del self._unanswered[name]
+
+        def done(task: asyncio.Task[None]) -> None:
+            self._requests.discard(task)
+            answer()
+            self._changed.set()
+            if not task.cancelled() and (error := task.exception()):
+                log.error("a piece could not be downloaded", exc_info=error)
+
+        task = asyncio.create_task(self._fetch(name, downloader, asked, answer))
+        self._requests.add(task)
+        task.add_done_callback(done)
+        return answered
+
+    async def _fetch(self, name: str, downloader: Downloader, asked: _Asked, answered: Callable[[], None]) -> None:
+        clock = asyncio.get_running_loop().time
+        asked, asked_at = [each for each in asked if self._index.may_give(name, each[0].request.digest)], clock()
+        try:
+            async with aclosing(await self._send(name, asked)) as response:
+                downloader.answered(clock() - asked_at)
+                names = read_names(response.headers.get(ALTERNATIVES_HEADER), ALTERNATIVES_MAX)
+                downloader.contacts.hear(self._taking_part(names))
+                if response.status != 206:
+                    coming = sum(len(gaps.pieces.coming) for gaps in self._downloads)
+                    downloader.refused(clock(), coming, self._pace.seconds(asked[0][0].gaps.pieces.piece_bytes))
+                    for download, _ in asked:
+                        download.refused(name, response.status)
+                    return
+                download, piece, offset = _read_piece_head(response, asked)
+                if download.gaps.pieces.lacks(piece) and not download.gaps.in_order:  # else another source was faster
+                    downloader.began()
+                    answered()
+                    await self._receive(name, downloader, download, piece, offset, response)
+        except NotFoundError:
+            downloader.lost(name)
+            downloader.refused(clock())
+        except UnavailableError as error:
+            log.info("no pieces from %s: %s", name, error)
+            downloader.lost(name)
+            self._lose(name, error)
+        except OSError as error:  # this node has no free descriptor
+            log.debug("cannot ask %s for a piece: %s", name, error)
+            downloader.refused(clock())
+
+    async def _send(self, name: str, asked: _Asked) -> PeerResponse:
+        holder = self._index.member(name)
+        if holder is None:
+            raise UnavailableError(f"{name} has left the cluster")
+        if not asked:
+            raise NotFoundError(f"{name} sent wrong bytes")
+        if not holder.pieces:
+            raise UnavailableError(f"{name} no longer serves pieces")
+        blobs = [
+            WantedObject(each.request.repository, each.request.digest, each.gaps.pieces.size, wanted)
+            for each, wanted in asked
+        ]
+        path = write_question(blobs, offers=self._own.has_free_slot)
+        return await self._peers.ask_for_piece(holder, path, [each.repository for each in blobs])
+
+    async def _receive(  # noqa: PLR0917
+        self, name: str, downloader: Downloader, download: _Download, piece: int, offset: int, response: PeerResponse
+    ) -> None:
+        """Write a piece to the file until it is complete, overdue or broken. The rest is requested again."""
+        gaps, clock, task = download.gaps, asyncio.get_running_loop().time, asyncio.current_task()
+        assert task is not None
+        arrival = Arrival(gaps.pieces.size_of(piece), clock(), offset, offset)
+        origins = read_names(response.headers.get(GIVERS_HEADER), LINEAGE_MAX) or (name,)
+        gather_s = min(max(GATHER_S, (self._pace.seconds(arrival.size) or 0.0) / GATHERS), GATHER_S_MAX)
+        gaps.pieces.begin(piece, arrival)
+        gaps.sources[piece] = gaps.last_source = name
+        gaps.givers[piece] = tuple(dict.fromkeys((*gaps.givers.get(piece, ()), *origins)))
+        gaps.relays |= {name}.difference(origins)
+        gaps.tasks.add(task)
+        gaps.ring()
+        try:
+            with suppress(TimeoutError):
+                async with self._until_overdue(arrival):
+                    async for length in put_into(gaps, gaps.pieces.positions(piece, offset).start, response, gather_s):
+                        arrival.have, gaps.starved = arrival.have + length, False
+                        self._downloads.get(gaps, download).active_at = clock()  # a piece may outlast its download
+                        gaps.ring()
+            # An overdue piece takes at least this long. A broken one is left out: all would seem late after it.
+            self._pace.note(arrival.size - offset, clock() - arrival.began_at)
+        except (NoRoomError, NoThreadError) as error:
+            self._downloads.pop(gaps, download).fail(f"nothing more can be written: {error}")
+        except (OSError, UnavailableError) as error:
+            log.debug("a piece from %s broke off: %s", name, error)
+            downloader.ask_first([name])  # shows whether it is gone, or only forwarded a piece that broke off
+        finally:
+            gaps.tasks.discard(task)
+            del gaps.sources[piece]
+            if gaps.pieces.end(piece):
+                downloader.got(name)
+            gaps.ring()
+            self._peers.took(name, int(arrival.have) - offset)
+
+    @asynccontextmanager
+    async def _until_overdue(self, arrival: Arrival) -> AsyncGenerator[None, None]:
+        """Raises `TimeoutError` once a piece is overdue. The usual time changes while the piece arrives."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            now = loop.time()
+            if (due_at := self._pace.overdue_at(arrival, now) + self._peers.paths.health.allowance_s(now)) > now:
+                timer = loop.call_at(due_at, check)
+            else:
+                deadline.reschedule(now)
+
+        timer = loop.call_later(OVERDUE_S_MIN, check)
+        try:
+            async with asyncio.timeout(None) as deadline:
+                yield
+        finally:
+            timer.cancel()
+
+    def _lose(self, name: str, error: UnavailableError) -> None:
+        """A member does not answer. End the downloads that it seems to lead, so that their plans find the new leader.
+
+        It leads if it is the entry, or an origin of a blob that has no holder. A leader that may only be busy is kept
+        while pieces arrive, because its link is the fullest of all.
+        """
+        timed_out, is_member = isinstance(error.__cause__, TimeoutError), self._index.member(name) is not None
+        may_be_busy = is_member and (timed_out or not self._peers.paths.is_open(name))
+        for gaps, each in self._downloads.items():
+            is_origin = name not in each.request.missed and any(name in names for names in gaps.givers.values())
+            each.request.missed.add(name)
+            if each.entry == name or (is_origin and not self._index.holders(each.request.digest)):
+                if may_be_busy:
+                    each.doubted = name
+                else:
+                    each.fail(f"{name} is gone: {error}")
+
+    def _taking_part(self, names: Iterable[str], zone: str | None = None) -> list[str]:
+        """Those of these members that serve pieces, in one zone or in any."""
+        members = filter(None, map(self._index.member, names))
+        return [member.target.name for member in members if member.pieces and zone in (None, member.zone)]
+
+
+class _Download:
+    """The body of a blob from `start` on, which arrives in pieces. `entry` is the member that was asked first."""
+
+    def __init__(self, request: Request, gaps: Gaps, entry: str, zone: str, start: int) -> None:
+        self.request = request
+        self.gaps = gaps
+        self.entry = entry
+        self.zone = zone
+        self.positions = range(start, gaps.pieces.size)
+        self.rest = GapsPiece(gaps, len(self.positions))
+        self.active_at = asyncio.get_running_loop().time()
+        self.doubted = ""
+        """A leader that did not answer in time."""
+        self.is_queued = False
+        """The entry was full, so pieces are moving between other nodes."""
+        self._error = UnavailableError
+
+    def refused(self, name: str, status: int) -> None:
+        """A member sent no piece. Only 404 and 503 promise one later; after any other status a stream may work."""
+        if name == self.entry:
+            self.is_queued |= status == 503
+            if status not in (404, 503) and not self.gaps.pieces.coming:
+                self.fail(f"{name} has no pieces of it (status {status})", LeftBehindError)
+
+    def fail(self, reason: str, error: type[UnavailableError] = UnavailableError) -> None:
+        """End the body early, so that the resume loop looks for another source."""
+        self.rest.failure, self._error = reason, error
+        self.gaps.ring()
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        """All of the rest at once."""
+        yield self.rest
+        if self.rest.sent < self.rest.length:
+            raise self._error(self.rest.failure or "it was given up")
+
+    async def aclose(self) -> None:
+        """Pieces may keep arriving; see `Gaps.stop`."""
+
+
+def _read_piece_head(response: PeerResponse, asked: _Asked) -> tuple[_Download, int, int]:
+    """The download, the piece and the offset in it that a response is for. Raises `UnavailableError`."""
+    content_range = response.headers.get("Content-Range", "")
+    with suppress(ValueError, IndexError):
+        download, wanted = asked[int(response.headers.get(PIECE_HEADER, ""))]
+        pieces = download.gaps.pieces
+        piece = int(content_range.removeprefix("bytes ").partition("-")[0]) // pieces.piece_bytes
+        offset = sent_offsets(wanted).get(piece, 0)
+        rest = pieces.positions(piece, offset)
+        if content_range == f"bytes {rest.start}-{rest.stop - 1}/{pieces.size}" and 0 < len(rest) == response.length:
+            return download, piece, offset
+    raise UnavailableError("the peer sent a piece that was not requested")
+
+
+async def put_into(gaps: Gaps, position: int, answer: Body, gather_s: float = GATHER_S) -> AsyncGenerator[int, None]:
+    """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`."""
+    async with aclosing(answer.pieces()) as parts:
+        async for part in parts:
+            if not isinstance(part, SocketPiece):
+                async with aclosing(read_piece(part)) as chunks:
+                    async for chunk in chunks:
+                        async with gaps.writing:
+                            await finished(gaps.file.put(chunk, position))
+                        position += len(chunk)
+                        yield len(chunk)
+                continue
+            while part.sent < part.length:
+                wanted = min(BATCH_BYTES, part.length - part.sent)
+                await readable(part.socket, min(wanted, GATHER_BYTES), part.silence_s, gather_s)
+                try:
+                    async with gaps.writing:
+                        length = await finished(gaps.file.put_from(part.socket, wanted, position))
+                except BlockingIOError:
+                    continue
+                if not length:
+                    raise ConnectionResetError("it ended early")
+                part.sent, position = part.sent + length, position + length
+                yield length

@@ -1,0 +1,106 @@
+"""The wire format of a request for a piece, and of its response.
+
+    GET /-/pieces?w=registry.test/lib/app@sha256:...,1073741824,12,ffe3,12-524288
+
+names up to `OBJECTS_MAX` blobs, the most needed first. Each has its size, the first missing piece, the bits of the
+wanted pieces (`mirror.core.content.piece_state.Wanted`), and the offsets at which pieces broke off. A `!` after these
+makes the first piece urgent. `offers=1` says that the downloader has a free upload slot. All of it is in the URL, which
+the MAC covers.
+
+The response is a 206 with a range of one blob, whose index in the request is in `Skvaller-Piece`. Or it is empty:
+
+- 404: the uploader has none of these pieces yet;
+- 503: it is full;
+- 410, or any other status: it cannot serve pieces of these blobs, so ask for a stream.
+
+Each response names other members that take part, in `Skvaller-Alternatives`.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl, quote
+
+from mirror.core.content.piece_state import WINDOW_PIECES, Wanted, piece_bytes
+from mirror.core.oci import Digest, InvalidReferenceError, Repository
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+PATH: Final = "/-/pieces"
+OFFERS: Final = "&offers=1"
+PIECE_HEADER: Final = "Skvaller-Piece"
+OBJECTS_MAX: Final = 3
+"""As many as a runtime pulls at a time."""
+BEGUN_MAX: Final = 16
+OBJECT_BYTES_MAX: Final = 2**43
+
+_WANTED = re.compile(
+    r"([^@,]{1,512})@([a-z0-9]+:[0-9a-f]+),(\d{1,13}),(\d{1,7}),([0-9a-f]{1,64})((?:,\d{1,7}-\d{1,8}){0,16})(!?)",
+    re.ASCII,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class WantedObject:
+    """A blob, its size, and the pieces that are wanted."""
+
+    repository: Repository
+    digest: Digest
+    size: int
+    wanted: Wanted
+
+
+def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
+    """The path and query of the request."""
+    wanted = "&".join("w=" + quote(_write(each), safe="/@:,-!") for each in objects)
+    return f"{PATH}?{wanted}{OFFERS if offers else ''}"
+
+
+def sent_offsets(wanted: Wanted) -> dict[int, int]:
+    """The offsets that fit into a request. The uploader sends any other piece from its start."""
+    return dict(islice(wanted.begun.items(), BEGUN_MAX))
+
+
+def offers_pieces(query: bytes) -> bool:
+    """Whether the downloader has a free upload slot."""
+    return query.endswith(OFFERS.encode())
+
+
+def read_question(query: bytes) -> list[WantedObject]:
+    """Parse a request. Raises `ValueError`."""
+    texts = [value for name, value in parse_qsl(query.decode("latin-1")) if name == "w"]
+    if not 0 < len(texts) <= OBJECTS_MAX:
+        raise ValueError("the request names no blob, or too many")
+    return [_read(text) for text in texts]
+
+
+def _write(each: WantedObject) -> str:
+    begun = "".join(f",{piece}-{have}" for piece, have in sent_offsets(each.wanted).items())
+    urgent = "!" if each.wanted.urgent else ""
+    return f"{each.repository}@{each.digest},{each.size},{each.wanted.first},{each.wanted.bits:x}{begun}{urgent}"
+
+
+def _read(text: str) -> WantedObject:
+    match = _WANTED.fullmatch(text)
+    if match is None:
+        raise ValueError("the request is malformed")
+    size, first, bits = int(match[3]), int(match[4]), int(match[5], 16)
+    each = piece_bytes(size)
+    if not 0 < size <= OBJECT_BYTES_MAX or bits >> WINDOW_PIECES or first + bits.bit_length() > -(-size // each):
+        raise ValueError("a wanted piece is beyond the blob or the window")
+    begun = {}
+    for pair in filter(None, match[6].split(",")):
+        piece, _, have = pair.partition("-")
+        if not int(have) < min(each, size - int(piece) * each):
+            raise ValueError("an offset is beyond its piece")
+        begun[int(piece)] = int(have)
+    registry, _, name = match[1].partition("/")
+    wanted = Wanted(first, bits, begun, bool(match[7]))
+    try:
+        return WantedObject(Repository.parse(registry, name), Digest.parse(match[2]), size, wanted)
+    except InvalidReferenceError as error:
+        raise ValueError(str(error)) from error

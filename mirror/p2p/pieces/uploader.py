@@ -1,0 +1,175 @@
+"""Serves requests for pieces (`mirror.p2p.pieces.messages`). ASGI middleware of the peer listener.
+
+`mirror.p2p.pieces` picks the piece. It is then served as a range of the blob, so the same permissions, rate limit and
+metrics apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from starlette.datastructures import Headers, MutableHeaders, QueryParams
+from starlette.responses import Response
+
+from mirror.core.content.piece_state import Pieces
+from mirror.p2p.peers.headers import ALTERNATIVES_HEADER, READER_HEADER, TAKES_PIECES_HEADER, read_member, write_names
+from mirror.p2p.peers.upload_slots import requested_blob
+from mirror.p2p.pieces.messages import PATH, PIECE_HEADER, offers_pieces, read_question
+from mirror.p2p.pieces.upload_policy import NAMES, Full, Upload, Uploader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+    from mirror.core.oci import Digest
+    from mirror.p2p.pieces.download_policy import Contacts, Pace
+    from mirror.p2p.pieces.messages import WantedObject
+
+OBJECTS_MAX: Final = 256
+"""For how many blobs this node remembers how often it sent each piece."""
+STREAMS_MAX: Final = 4
+"""When more members ask for a blob within `LATELY_S`, they are told to use pieces. For fewer, streams cost less CPU."""
+LATELY_S: Final = 15.0
+
+
+class Supply:
+    """What this node has of a blob: it is in flight (`pieces`), about to be (`opens`), or in the store (`holds`)."""
+
+    def __init__(
+        self,
+        pieces: Callable[[str, Digest], Pieces | None],
+        opens: Callable[[str, Digest], bool],
+        holds: Callable[[Digest], bool],
+    ) -> None:
+        self._in_flight = pieces
+        self._opens = opens
+        self._holds = holds
+        self._served: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
+
+    def takes_part(self, registry: str, digest: Digest) -> bool:
+        """Whether this node has pieces of the blob, or will in a moment."""
+        return self._holds(digest) or self._opens(registry, digest) or self._in_flight(registry, digest) is not None
+
+    def of(self, registry: str, digest: Digest, size: int) -> Pieces | None:
+        """The blob's pieces, if there are any."""
+        key = digest, size
+        is_held = self._holds(digest)
+        pieces = Pieces.complete(size, self._served.get(key)) if is_held else self._in_flight(registry, digest)
+        if pieces is None or pieces.size != size:
+            return None
+        self._served[key] = pieces
+        self._served.move_to_end(key)
+        if len(self._served) > OBJECTS_MAX:
+            self._served.popitem(last=False)
+        return pieces
+
+
+class PieceUploader:
+    """Serves `PATH` with ranges from the registry `blobs`, and passes other requests to `app`.
+
+    `near` says whether a member is in this zone, and `chains` whether the zone is too small for pieces.
+    """
+
+    def __init__(
+        self,
+        app: ASGIApp,
+        *,
+        blobs: ASGIApp,
+        supply: Supply,
+        pace: Pace,
+        contacts: Contacts,
+        near: Callable[[str], bool],
+        chains: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._app = app
+        self._blobs = blobs
+        self._supply = supply
+        self._contacts = contacts
+        self._near = near
+        self._chains = chains
+        self._asked_at: dict[tuple[Digest, str], float] = {}  # by blob and member
+        self._uploader: Uploader[WantedObject] = Uploader(
+            lambda each: supply.of(each.repository.registry, each.digest, each.size), pace, contacts
+        )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve a piece, or tell a member that asks for a popular blob to use pieces."""
+        asks_for_piece = scope.get("path") == PATH and scope.get("method") == "GET"
+        headers, app = Headers(raw=scope.get("headers", [])), self._app
+        if asks_for_piece or headers.get(TAKES_PIECES_HEADER) == "1":
+            reader = read_member(headers.get(READER_HEADER))
+            names = {ALTERNATIVES_HEADER: write_names(self._contacts.some(NAMES, reader))}
+            neighbour = reader if reader and self._near(reader) else None
+            if neighbour:
+                self._contacts.hear([neighbour])
+            if asks_for_piece:
+                app = self._answer(scope["query_string"], neighbour, names)
+            elif not self._chains() and self._is_popular(scope, reader):
+                app = Response(None, 503, names | {TAKES_PIECES_HEADER: "1"})
+        await app(scope, receive, send)
+
+    def _answer(self, query: bytes, neighbour: str | None, headers: dict[str, str]) -> ASGIApp:
+        """The response to a request for a piece. It must be run, because that ends the upload."""
+        try:
+            wanted = read_question(query)
+        except ValueError:
+            return Response(None, 400, headers)
+        now = asyncio.get_running_loop().time()
+        if neighbour and offers_pieces(query):
+            self._contacts.offer(neighbour, {each.digest: each.wanted.had for each in wanted}, now)
+        answer = self._uploader.answer([(each, each.wanted) for each in wanted], now)
+        if isinstance(answer, Upload):
+            return partial(self._upload, answer, headers | {PIECE_HEADER: str(wanted.index(answer.object))})
+        if any(self._supply.takes_part(each.repository.registry, each.digest) for each in wanted):
+            return Response(None, 503 if isinstance(answer, Full) else 404, headers)
+        return Response(None, 410, headers)
+
+    async def _upload(
+        self, upload: Upload[WantedObject], headers: dict[str, str], scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        arrived = refused = False
+
+        async def send_piece(message: Message) -> None:
+            nonlocal arrived, refused
+            begins = message["type"] == "http.response.start"
+            if begins:
+                if refused := message["status"] != 206:  # by a rule or the store; a request for the blob says why
+                    message["status"] = 410
+                MutableHeaders(scope=message).update(headers)
+            await send(message)
+            arrived = not (begins or refused or message.get("more_body", False))
+
+        try:
+            await self._blobs(_as_range_request(scope, upload), receive, send_piece)
+        finally:
+            self._uploader.end(upload, arrived=arrived)
+
+    def _is_popular(self, scope: Scope, reader: str) -> bool:
+        """Count a request for a blob. Returns whether many members want it, and this node has pieces of it."""
+        if (digest := requested_blob(scope)) is None:
+            return False
+        now = asyncio.get_running_loop().time()
+        self._asked_at = {key: at for key, at in self._asked_at.items() if now - at < LATELY_S}
+        self._asked_at[digest, reader] = now
+        asked = [key for key in self._asked_at if key[0] == digest]
+        if len(asked) > STREAMS_MAX + 1:  # more entries would not change the result
+            del self._asked_at[asked[0]]
+        registry = QueryParams(scope["query_string"]).get("ns", "")
+        return len(asked) > STREAMS_MAX and self._supply.takes_part(registry, digest)
+
+
+def _as_range_request(scope: Scope, upload: Upload[WantedObject]) -> Scope:
+    blob = upload.object
+    positions = Pieces(blob.size).positions(upload.piece, upload.offset)
+    path = f"/v2/{blob.repository.name}/blobs/{blob.digest}"
+    return {
+        **scope,
+        "path": path,
+        "raw_path": path.encode(),
+        "query_string": f"ns={blob.repository.registry}".encode(),
+        "headers": [*scope["headers"], (b"range", f"bytes={positions.start}-{positions.stop - 1}".encode())],
+    }

@@ -1,0 +1,105 @@
+"""Chooses the small objects to fetch before the runtime asks for them.
+
+A runtime downloads a few objects at a time, and each costs a round trip to the registry. So while it downloads one, the
+agent starts transfers of the small ones that follow in the manifest. Little is wasted if the runtime stops: the agent
+looks only `AHEAD` objects ahead, and not past the large ones that will keep the runtime busy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import SourceError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from mirror.core.oci import Digest, Repository
+
+EARLY_BYTES_MAX: Final = 1024 * 1024
+"""For a larger object, the download takes longer than the round trip."""
+AHEAD: Final = 16
+AT_A_TIME: Final = 3
+"""How many objects a runtime downloads at a time."""
+IMAGES_MAX: Final = 256
+RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
+"""The User-Agent prefixes of clients that download what a manifest lists. Others may only inspect it."""
+
+
+class Image:
+    """What an image lists, in the order in which runtimes ask for it. `at` is when that became known."""
+
+    def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:
+        self.sizes = sizes
+        self.at = at
+        self._objects = list(sizes.items())
+        self._places = {digest: place for place, digest in enumerate(sizes, 1)}
+        self._reached = 0  # the place of the furthest object that was requested
+        self._begun: set[Digest] = set()
+
+    def asked(self, digest: Digest) -> None:
+        """Its client asks for an object."""
+        self._begun.add(digest)
+        self._reached = max(self._reached, self._places.get(digest, 0))
+
+    def next(self) -> list[Digest]:
+        """The objects to fetch now. Each is returned once."""
+        large, found = 0, []
+        for digest, size in self._objects[self._reached : self._reached + AHEAD]:
+            if size > EARLY_BYTES_MAX:
+                large += 1
+            elif digest not in self._begun:
+                found.append(digest)
+            if large == AT_A_TIME:
+                break
+        self._begun.update(found)
+        return found
+
+
+class EarlyFetches:
+    """Follows the last image of each repository."""
+
+    def __init__(self) -> None:
+        self._images: OrderedDict[Repository, Image] = OrderedDict()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def expect(
+        self, repository: Repository, sizes: Mapping[Digest, int], fetch: Callable[[Digest], Awaitable[None]]
+    ) -> None:
+        """A client got a manifest that lists these objects."""
+        self._images[repository] = image = Image(sizes)
+        self._images.move_to_end(repository)
+        if len(self._images) > IMAGES_MAX:
+            self._images.popitem(last=False)
+        self._begin(image, fetch)
+
+    def asked(self, repository: Repository, digest: Digest, fetch: Callable[[Digest], Awaitable[None]]) -> None:
+        """A client asks for an object."""
+        if image := self._images.get(repository):
+            image.asked(digest)
+            self._begin(image, fetch)
+
+    async def aclose(self) -> None:
+        """Fetch nothing more."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def begin(self, fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
+        """Fetch one object."""
+        task = asyncio.create_task(_try(fetch, digest))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _begin(self, image: Image, fetch: Callable[[Digest], Awaitable[None]]) -> None:
+        for digest in image.next():
+            self.begin(fetch, digest)
+
+
+async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
+    """The client gets the error when it asks for the object itself."""
+    with suppress(SourceError, OSError):
+        await fetch(digest)

@@ -1,0 +1,76 @@
+"""Small verified objects, mostly manifests, which stay in memory for a moment to serve other requests.
+
+Writing one to a file and reading it back would take longer than fetching it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from mirror.core.content.source import MemoryBody, part_in_memory
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Content, Request
+
+BYTES_MAX: Final = 8 * 1024 * 1024
+"""The limit for all of them together. Beyond it, objects go through a file."""
+
+Key = TypeVar("Key")
+
+
+class InMemory(Generic[Key]):
+    """Keeps each content for `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._contents: dict[Key, Content] = {}
+        self._unread: set[Key] = set()
+        self._bytes = 0
+
+    def keep(self, key: Key, content: Content) -> bool:
+        """Keep a content if it is a whole object in memory, and within the limits."""
+        size = len(content.body.data) if isinstance(content.body, MemoryBody) else 0
+        if size != content.descriptor.size or not 0 < size <= IN_MEMORY_BYTES_MAX or self._bytes + size > BYTES_MAX:
+            return False
+        self._drop(key)
+        self._contents[key] = content
+        self._unread.add(key)
+        self._bytes += size
+        asyncio.get_running_loop().call_later(self._seconds, self._end, key, content)
+        return True
+
+    def find(self, key: Key) -> Content | None:
+        """The content, if it is kept."""
+        return self._contents.get(key)
+
+    def open(self, key: Key, request: Request) -> Content | None:
+        """Open the requested part. For every request after the first, its source is `in_flight`."""
+        content = self.find(key)
+        if content is None:
+            return None
+        positions, body = part_in_memory(_data(content), request)
+        source = content.source if key in self._unread else "in_flight"
+        self._unread.discard(key)
+        return replace(content, positions=positions, body=body, source=source)
+
+    def unread(self, key: Key) -> None:
+        """The first request did not read it, so the next one counts as the first."""
+        if key in self._contents:
+            self._unread.add(key)
+
+    def _end(self, key: Key, content: Content) -> None:
+        if self.find(key) is content:
+            self._drop(key)
+
+    def _drop(self, key: Key) -> None:
+        if key in self._contents:
+            self._bytes -= len(_data(self._contents.pop(key)))
+            self._unread.discard(key)
+
+
+def _data(content: Content) -> bytes:
+    assert isinstance(content.body, MemoryBody)
+    return content.body.data

@@ -1,0 +1,143 @@
+"""The runtime's own copy of a blob in flight: containerd's ingest file. It serves the bytes that have left the window.
+
+The file belongs to containerd, and may have bytes from another registry or an earlier pull. So a byte is served from it
+only after it was compared with the byte that this transfer delivered.
+
+| containerd | the copy |
+|---|---|
+| commits or deletes the file | stays readable through its descriptor |
+| starts again in a new file | continues there, and keeps the old file for the earlier bytes |
+| has other bytes | ends before them |
+| truncates the file | loses that file's bytes |
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+
+from mirror.core.content.chunks import FilePiece
+from mirror.core.content.socket_to_file import finished
+from mirror.core.threads import in_thread, in_thread_or_here
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from mirror.core.oci import Digest
+
+COMPARE_BYTES: Final = 512 * 1024
+"""How much is compared at a time. Both sides fit into the CPU cache."""
+TAIL_BYTES: Final = 4096
+FILES_MAX: Final = 4
+"""How many ingest files one transfer uses. A deleted file takes disk space for as long as it is open."""
+
+log = logging.getLogger("mirror.transfer")
+
+
+@runtime_checkable
+class RuntimeStore(Protocol):
+    """A store whose runtime downloads into files that the agent can read."""
+
+    def find_ingest(self, digest: Digest) -> Path | None:
+        """The file into which the runtime is downloading a blob. This blocks."""
+        ...
+
+
+class RuntimeCopy:
+    """`find` returns the path of the blob's newest ingest file, and may block. Closed by `aclose`."""
+
+    def __init__(self, find: Callable[[], Path | None]) -> None:
+        self.size = 0
+        """How many bytes the runtime had written at the last `match`."""
+        self._find = find
+        self._files: list[_File] = []
+
+    async def match(self, ours: int, start: int, stop: int, block_bytes: int) -> int:
+        """Compare whole blocks of the file `ours` with the runtime's. Returns the position up to which it has them."""
+        try:
+            return await finished(in_thread(self._match, ours, start, stop, block_bytes))
+        except OSError:
+            return start
+
+    def has(self, position: int) -> bool:
+        """Whether the byte at `position` can be served."""
+        return any(position in file.matched for file in self._files)
+
+    async def piece(self, start: int, stop: int) -> FilePiece | None:
+        """The bytes from `start` on, at most up to `stop`; None if the copy lacks the first of them."""
+        for file in self._files:
+            if start in (matched := file.matched) and await finished(in_thread_or_here(file.is_intact)):
+                return FilePiece(file.descriptor, start, min(stop, matched.stop) - start, file.has_size)
+        return None
+
+    async def aclose(self) -> None:
+        """Close the files. That takes a while for a deleted one."""
+        files, self._files = self._files, []
+        for file in files:
+            file.discard()
+            await in_thread_or_here(os.close, file.descriptor)
+
+    def _match(self, ours: int, start: int, stop: int, block_bytes: int) -> int:
+        if not self._files or os.fstat(self._files[-1].descriptor).st_size == self.size or self._files[-1].differs:
+            self._open_newest()
+        if not self._files or (file := self._files[-1]).differs or not file.is_intact():
+            return start
+        self.size = os.fstat(file.descriptor).st_size
+        stop = min(stop, self.size) // block_bytes * block_bytes
+        return stop if start < stop and file.extend(ours, start, stop) else start
+
+    def _open_newest(self) -> None:
+        if len(self._files) < FILES_MAX and (path := self._find()):
+            status = path.stat()
+            if not any(os.path.samestat(status, os.fstat(file.descriptor)) for file in self._files):
+                self._files.append(_File(os.open(path, os.O_RDONLY | os.O_CLOEXEC)))
+
+
+@dataclass(slots=True)
+class _File:
+    """One ingest file. `tail` has the position and the bytes at the end of what is `matched`."""
+
+    descriptor: int
+    matched: range = range(0)
+    tail: tuple[int, bytes] = (0, b"")
+    differs: bool = False
+
+    def extend(self, ours: int, start: int, stop: int) -> bool:
+        """Add these positions to `matched` if they have the same bytes as in `ours`. This blocks."""
+        expected, found = bytearray(COMPARE_BYTES), bytearray(COMPARE_BYTES)
+        for position in range(start, stop, COMPARE_BYTES):
+            del expected[stop - position :], found[stop - position :]
+            lengths = {os.preadv(ours, [expected], position), os.preadv(self.descriptor, [found], position)}
+            if lengths != {len(expected)} or expected != found:
+                log.warning("containerd's download has other bytes than the agent sent, so the spool is used instead")
+                self.differs = True
+                return False
+        tail = bytes(expected[-TAIL_BYTES:])
+        self.tail = stop - len(tail), tail
+        self.matched = range(self.matched.start if self.matched.stop == start else start, stop)
+        return True
+
+    def is_intact(self) -> bool:
+        """containerd only appends, or truncates to nothing. The tail shows that, also after the file grew again."""
+        position, tail = self.tail
+        with suppress(OSError):
+            if os.pread(self.descriptor, len(tail), position) == tail:
+                return True
+        self.discard()
+        return False
+
+    def has_size(self) -> bool:
+        """The quick check for truncation while a piece is being sent. It does not read the disk."""
+        stop = self.matched.stop
+        with suppress(OSError):
+            if 0 < stop <= os.fstat(self.descriptor).st_size:
+                return True
+        self.discard()
+        return False
+
+    def discard(self) -> None:
+        self.matched, self.differs = range(0), True

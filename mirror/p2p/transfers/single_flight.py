@@ -1,0 +1,473 @@
+"""The table of transfers. The first request for a blob opens its source, and later ones share the transfer.
+
+Only success is shared. A refusal (401, 403, 404, 429) belongs to the request that got it, and the next waiting request
+asks with its own credentials. A registry that does not answer fails all waiting requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.compat import released
+from mirror.core.content.gaps import Gaps
+from mirror.core.content.resuming import ResumingBody, resuming
+from mirror.core.content.source import MemoryBody
+from mirror.core.content.verification import (
+    IN_MEMORY_BYTES_MAX,
+    VERIFY_FIRST_BYTES_MAX,
+    hashed_on_its_way,
+    open_verified,
+)
+from mirror.core.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
+from mirror.core.oci import Digest, Kind
+from mirror.core.threads import in_thread_or_here
+from mirror.p2p.cluster.keys import object_name
+from mirror.p2p.transfers.in_memory import InMemory
+from mirror.p2p.transfers.relay import Relay
+from mirror.p2p.transfers.runtime_copy import RuntimeCopy, RuntimeStore
+from mirror.p2p.transfers.spool import MEMORY_FILE_BYTES, SpoolFile
+from mirror.p2p.transfers.transfer import LINGER_S, Transfer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Collection, Iterator
+
+    from mirror.core.content.piece_state import Pieces
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor
+    from mirror.p2p.transfers.spool import Spool
+    from mirror.stores import Ingest, Store
+
+PENDING_S: Final = 2.0
+"""How long a peer waits for the first bytes of a transfer before it is asked to come back. It must be less than
+`mirror.p2p.peers.health.Timing.first_bytes_s`."""
+
+PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
+"""Smaller blobs come as a stream: they have too few pieces to gain from them."""
+
+WINDOW_FROM_BYTES: Final = 64 * 1000 * 1000
+"""Smaller blobs stay whole in the spool if it has space. They are usually gone before the kernel writes them out."""
+
+Key = tuple[str, "Kind", Digest]
+
+
+class Transfers:
+    """The transfers of a node. `corrupt` is called with the digest, origins and relays of a blob whose hash is wrong.
+
+    `pieces` says whether large blobs may come in pieces now.
+    """
+
+    def __init__(
+        self,
+        spool: Spool,
+        store: Store,
+        corrupt: Callable[[Digest, list[str], list[str]], None],
+        *,
+        pieces: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._pieces = pieces
+        self._spool = spool
+        spool.reclaim = self._close_finished
+        self._store = store
+        self._corrupt = corrupt
+        self._transfers: dict[Key, Transfer] = {}
+        self._openings: dict[Key, _Opening] = {}
+        self._running: set[Transfer] = set()
+        self._relays: dict[Key, Relay] = {}
+        self._small: InMemory[Key] = InMemory(LINGER_S)
+
+    async def __aenter__(self) -> Transfers:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        for transfer in list(self._running):
+            await transfer.aclose()
+
+    def __len__(self) -> int:
+        """How many objects can be shared now."""
+        return len(self._transfers)
+
+    def __iter__(self) -> Iterator[tuple[str, Transfer]]:
+        """The transfers, each with its registry."""
+        return ((key[0], transfer) for key, transfer in self._transfers.items())
+
+    def end_unread(self, registry: str, digests: Collection[Digest]) -> None:
+        """Stop fetching those of these objects that nobody reads."""
+        for (of, _, digest), transfer in list(self._transfers.items()):
+            if of == registry and digest in digests:
+                transfer.end_unread()
+
+    def pieces(self, registry: str, digest: Digest) -> Pieces | None:
+        """The piece map of a blob in flight, for a peer that wants pieces. This node then downloads pieces too."""
+        key = registry, Kind.BLOB, digest
+        transfer, relay = self._transfers.get(key), self._relays.get(key)
+        gaps = transfer.gaps if transfer else relay.request.gaps if relay else None
+        if gaps is not None:
+            gaps.want()
+            return gaps.pieces
+        if (opening := self._openings.get(key)) and opening.gaps is not None:
+            opening.gaps.want()
+        return None
+
+    def opens(self, registry: str, digest: Digest) -> bool:
+        """Whether a source is being opened for an object that may come in pieces."""
+        opening = self._openings.get((registry, Kind.BLOB, digest))
+        return opening is not None and opening.gaps is not None
+
+    def lineage(self, digest: Digest) -> set[str]:
+        """The peers that a blob in flight passes through on its way here."""
+        return {
+            name
+            for (_, _, each), transfer in self._transfers.items()
+            if each == digest
+            for name in transfer.content.lineage
+        }
+
+    def ahead(self, name: str, position: int) -> float:
+        """How many bytes this node has beyond a position of `registry digest`; infinite if the blob is complete."""
+        for (registry, _, digest), transfer in self._transfers.items():
+            if object_name(registry, digest) == name and transfer.written < transfer.size:
+                return transfer.written - position
+        return float("inf")
+
+    async def join(self, request: Request, *, verified: bool = True) -> Content | None:
+        """Read from the object's transfer, if there is one; see `Transfer.open`."""
+        key = _key(request)
+        transfer = self._transfers.get(key)
+        return self._small.open(key, request) if transfer is None else await transfer.open(request, verified=verified)
+
+    at_hand = released.Method("cached_objects.transfers_at_hand")
+
+    async def follow(self, request: Request) -> Content | None:
+        """The same for a peer, which also waits for a transfer that is being opened, and gets unverified bytes."""
+        key = _key(request)
+        while opening := self._openings.get(key):
+            await opening.over.wait()
+        relay = self._relays.get(key)
+        if relay and _is_whole(request) and key not in self._transfers and (again := relay.restart()):
+            await self._restart(relay, again)
+        return await self.join(request, verified=False)
+
+    async def _restart(self, relay: Relay, request: Request) -> None:
+        """Replace a relay by a transfer. If that fails, the relay continues."""
+        with suppress(SourceError, OSError):
+            content = await self._begin(request, relay.source, verify=False, instead_of=relay)
+            if content is not None:
+                if transfer := self._transfers.get(_key(request)):
+                    relay.move_to(transfer)
+                await content.body.aclose()
+
+    def unread(self, request: Request) -> None:
+        """The first request did not read the object, so the next one counts as the first."""
+        key = _key(request)
+        if transfer := self._transfers.get(key):
+            transfer.unread()
+        self._small.unread(key)
+
+    def has_room(self, request: Request) -> bool:
+        """Whether all of an object would fit into the spool now."""
+        return request.size is not None and self._spool.room_for(request.size) == request.size
+
+    async def can_keep(self, request: Request) -> bool:
+        """Whether a blob that is fetched now would still be here when a client asks for it."""
+        if request.size is None or request.size <= IN_MEMORY_BYTES_MAX or self._store.keeps:
+            return True
+        await self._spool.prepare(request.size)
+        return self.has_room(request) or self._spool.has_spare_memory(request.size)
+
+    def run_ahead(self, request: Request) -> bool:
+        """See `Transfer.run_ahead`; False also when the object is no transfer."""
+        transfer = self._transfers.get(_key(request))
+        return transfer is not None and transfer.run_ahead()
+
+    def waited_at(self, request: Request) -> float:
+        """See `Transfer.waited_at`; infinite when the object is no transfer."""
+        transfer = self._transfers.get(_key(request))
+        return float("inf") if transfer is None else transfer.waited_at
+
+    def descriptor(self, request: Request) -> Descriptor | None:
+        """What is known of an object in flight."""
+        key = _key(request)
+        transfer = self._transfers.get(key)
+        content = self._small.find(key) if transfer is None else transfer.content
+        return None if content is None else content.descriptor
+
+    async def open(self, request: Request, source: Source, alone: Source, *, verify: bool) -> Content:
+        """Join the object's transfer, or start one from `source`. It is hashed if it is small, or with `verify`.
+
+        A range request starts no transfer, except with `verify`. An object that cannot be a transfer is opened from
+        `alone`, or refused with `verify`. The transfer resumes by itself; the returned body does not. Raises as the
+        sources do.
+        """
+        key = _key(request)
+        while opening := self._openings.get(key):
+            await opening.over.wait()
+            if opening.failure:
+                raise UnavailableError(opening.failure)
+        if small := self._small.open(key, request):
+            return small
+        transfer = self._transfers.get(key)
+        if transfer is not None and verify and transfer.has_passed(request):
+            transfer = None  # its readers continue, and this request gets a new one
+        content: Content | None = None
+        if transfer is not None and transfer.verifies >= verify:
+            if transfer.paused:
+                await self._retry(transfer, request, source)
+            content = await transfer.open(request, verified=True)
+        elif verify or _is_whole(request):
+            content = await self._begin(request, source, verify=verify)
+        if content is None and verify:
+            raise UnavailableError(f"{request.digest} cannot be verified now, so it is not served")
+        return content or await alone.open(request)
+
+    async def _retry(self, transfer: Transfer, request: Request, source: Source) -> None:
+        """Continue a paused transfer with this request's credentials. Raises as `source` does."""
+        loop = transfer.content.body
+        assert isinstance(loop, ResumingBody), "only a resume loop runs out of sources"
+        async with self._opening(request):
+            await loop.retry(source, replace(request, hashes=True, gaps=transfer.gaps))
+            if transfer.paused:
+                transfer.go_on(transfer.content)
+            else:  # it was closed meanwhile
+                await loop.aclose()
+
+    async def _begin(
+        self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
+    ) -> Content | None:
+        """Open the whole object, and put it into the first place that applies.
+
+        | the response | goes to |
+        |---|---|
+        | is of a blob that the store keeps | the store's file |
+        | is tiny and verified | memory |
+        | comes from a holder that serves no other node, and needs no hash | a relay |
+        | is large, and the runtime's file can be read | a window, usually in memory |
+        | fits into the spool | a spool file |
+        | is small, or the runtime's file can be read | a file or a window in memory |
+        | fits nowhere | a relay; memory if it is small; else nowhere (None) with `verify` |
+        """
+        key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
+        async with self._opening(request) as opening, AsyncExitStack() as unless_used:
+            if instead_of is not None:
+                await instead_of.release()
+            replaced = self._transfers.get(key)
+            if replaced is not None and not replaced.readers:
+                await replaced.aclose()  # no request will find it, and it takes space in the spool
+            file, gaps = None if verify else await self._file_with_gaps(whole), None
+            copy = None
+            if file is not None:
+                unless_used.push_async_callback(file.abort)
+                gaps = opening.gaps = Gaps(file, whole.size or 0)
+                unless_used.push_async_callback(partial(gaps.stop, for_good=True))
+            content = await source.open(replace(whole, gaps=gaps))
+            content.only_reader &= instead_of is None and not content.partial
+            needs_hash = verify or hashed_on_its_way(whole, content.descriptor.size)
+            try:
+                if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
+                    await unless_used.aclose()
+                    file = gaps = None
+                if file is None:
+                    copy = await self._runtime_copy(whole, content)
+                    file = await self._file_for(whole, content, needs_hash=needs_hash, is_backed=copy is not None)
+            except BaseException:
+                await content.body.aclose()
+                raise
+            unless_used.pop_all()
+            if content.only_reader and gaps is not None and isinstance(file, SpoolFile):
+                return self._relay(replace(whole, gaps=gaps), source, content, file)
+            if file is not None:
+                self._add(replace(whole, gaps=gaps), source, content, file, copy)
+        if file is not None:
+            return await self.join(request)
+        if small := self._small.open(key, request):
+            return small
+        if not needs_hash:
+            return self._relay(whole, source, content, None)
+        content.unshared()
+        return await _verified_in_memory(content, request, verify=verify)
+
+    def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
+        """Pass a response on without a copy. That of an only reader becomes a transfer when a peer asks for it."""
+        key = _key(request)
+
+        def share(rest: Content, file: SpoolFile) -> Transfer | None:
+            return None if key in self._transfers else self._add(request, source, rest, file)
+
+        def over(body: Relay) -> None:
+            if self._relays.get(key) is body:
+                del self._relays[key]
+
+        content.unshared()
+        if content.only_reader and content.positions:
+            relay = self._relays[key] = Relay(request, source, content, file=file, share=share, over=over)
+            content.body, content.successor = relay, relay.successor
+        return content
+
+    @asynccontextmanager
+    async def _opening(self, request: Request) -> AsyncIterator[_Opening]:
+        """While one request opens a source, the others wait. They share its failure, unless that is a refusal."""
+        key = _key(request)
+        opening = self._openings[key] = _Opening()
+        try:
+            yield opening
+        except OverQuotaError:
+            raise
+        except UnavailableError as error:
+            opening.failure = str(error)
+            raise
+        finally:
+            del self._openings[key]
+            opening.over.set()
+
+    async def _runtime_copy(self, request: Request, content: Content) -> RuntimeCopy | None:
+        """containerd creates its file before it asks for a blob. So there is none only for other clients."""
+        if (content.descriptor.size or 0) <= MEMORY_FILE_BYTES or not isinstance(self._store, RuntimeStore):
+            return None
+        find = partial(self._store.find_ingest, request.digest)
+        return RuntimeCopy(find) if await in_thread_or_here(find) else None
+
+    async def _file_for(
+        self, request: Request, content: Content, *, needs_hash: bool, is_backed: bool
+    ) -> Ingest | None:
+        """The file for an open response. None if it stays in memory, is to be relayed, or the spool is full."""
+        size = content.descriptor.size
+        if not content.positions or size is None:
+            return None
+        if file := await self._store.ingest(request, size):
+            return file
+        needs_copy = needs_hash or not content.only_reader
+        if self._small.keep(_key(request), content) or not needs_copy:
+            return None
+        is_window = is_backed and size >= WINDOW_FROM_BYTES
+        await self._spool.prepare(MEMORY_FILE_BYTES if is_window else size)
+        if is_window and (file := self._spool.take_window(request.digest, size, verify=needs_hash)):
+            return file
+        in_memory = partial(self._spool.take_memory, request.digest, size, verify=needs_hash)
+        file = self._spool.take(request.digest, size, verify=needs_hash)
+        # Without the runtime's copy, so small a window would tie this node to its slowest follower.
+        if file is None and (is_backed or size <= MEMORY_FILE_BYTES) and (file := in_memory()) is None:
+            await self._close_finished(above_bytes=0)
+            return in_memory()
+        return file
+
+    async def _file_with_gaps(self, request: Request) -> Ingest | None:
+        """The file for a blob that may come in pieces; None when it comes as a stream, in a chain or a tree.
+
+        This is the one place that decides whether pieces are possible. In small zones `pieces` says no: for 8 nodes
+        they take up to 18 % longer (`python -m tests.benchmark.herd_simulation --nodes 8 --pieces`).
+        """
+        size = request.size
+        if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
+            return None
+        if file := await self._store.ingest(request, size):
+            return file
+        await self._spool.prepare(size)
+        return self._spool.take(request.digest, size, verify=False, whole=True)
+
+    async def _close_finished(self, above_bytes: int = VERIFY_FIRST_BYTES_MAX) -> None:
+        """Free the spool of large blobs that only linger. Their readers have them, so the store is about to."""
+        for transfer in list(self._running):
+            if transfer.size > above_bytes and transfer.is_idle:
+                await transfer.aclose()
+
+    def _add(
+        self, request: Request, source: Source, content: Content, file: Ingest, copy: RuntimeCopy | None = None
+    ) -> Transfer:
+        key, content = _key(request), resuming(source, request, content, file.written)
+        transfer = self._transfers[key] = Transfer(content, file, partial(self._changed, key), request.gaps, copy=copy)
+        self._running.add(transfer)
+        return transfer
+
+    def _changed(self, key: Key, transfer: Transfer) -> None:
+        if transfer.closed:
+            self._running.discard(transfer)
+        if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
+            del self._transfers[key]
+            givers, relays = transfer.content.givers, transfer.content.relays
+            # A relay hashes small blobs too, and knows their origins better.
+            if isinstance(transfer.failure, CorruptError) and not (relays and transfer.size <= VERIFY_FIRST_BYTES_MAX):
+                self._corrupt(key[2], givers, relays)
+
+
+class Shared:
+    """A source whose objects are opened once for all requests. What cannot be shared comes from `alone`."""
+
+    def __init__(self, transfers: Transfers, source: Source, alone: Source) -> None:
+        self._transfers = transfers
+        self._source = source
+        self._alone = alone
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the source does."""
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open a transfer, or share the one under way."""
+        return await self._transfers.open(request, self._source, self._alone, verify=False)
+
+
+class InFlight:
+    """The transfers as a source for peers. A request finds only those of the registry that it names."""
+
+    def __init__(self, transfers: Transfers) -> None:
+        self._transfers = transfers
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object in flight."""
+        descriptor = self._transfers.descriptor(request) if isinstance(request.reference, Digest) else None
+        if descriptor is None:
+            raise NotFoundError(f"{request.reference} is not in flight")
+        return descriptor
+
+    async def open(self, request: Request) -> Content:
+        """Follow a transfer; it breaks off where the transfer does.
+
+        Raises `NotYetError` after `PENDING_S` when the transfer has no bytes so far: the peer then knows that this node
+        is alive, and asks again.
+        """
+        if not isinstance(request.reference, Digest):
+            raise NotFoundError(f"{request.reference} is not in flight")
+        content = None
+        try:
+            async with asyncio.timeout(PENDING_S):
+                content = await self._transfers.follow(request)
+        except TimeoutError:
+            raise NotYetError(f"{request.digest} has no bytes yet") from None
+        if content is None:
+            raise NotFoundError(f"{request.digest} is not in flight")
+        return content
+
+
+class _Opening:
+    """A source that is being opened for the first of several requests; `failure` is for all of them."""
+
+    def __init__(self) -> None:
+        self.over = asyncio.Event()
+        self.failure = ""
+        self.gaps: Gaps | None = None
+
+
+async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
+    """A small blob that has no file, from the open response. None if that fails, or with `verify` if it streams."""
+    if verify and not isinstance(content.body, MemoryBody):
+        await content.body.aclose()
+        return None
+
+    async def opened(_: Request) -> Content:
+        return content
+
+    try:
+        return await open_verified(opened, replace(request, hashes=False))
+    except UnavailableError:
+        return None
+
+
+def _key(request: Request) -> Key:
+    return request.repository.registry, request.kind, request.digest
+
+
+def _is_whole(request: Request) -> bool:
+    return request.range is None or (request.range.first == 0 and request.range.last is request.range.suffix is None)

@@ -1,0 +1,390 @@
+"""The spool: unlinked files that hold blobs while they are in flight, within one limit for all of them.
+
+A large blob that containerd is downloading needs only a small *window* (`mirror.p2p.transfers.spool_window`), which is
+in memory. So is a small blob when the disk has no space. Memory has its own limit, which the disk guard does not
+affect.
+
+All other files are on disk. Written pages count as cache, which the kernel reclaims under pressure, and a file that is
+gone within half a minute never reaches the disk. A blob that fits into a third of the free space gets all its space at
+once, because a runtime pulls three layers at a time. A larger blob starts small and grows while the spool has space to
+spare, so a node that starts late still finds its first byte. When it cannot grow, it becomes a window too.
+
+Only whole blocks of `PUNCH_BYTES` are punched out, at multiples of it. The page cache holds files in large folios, and
+punching a part of one that sendfile has just queued sends zeros to the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import os
+import tempfile
+from io import FileIO
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.incoming_file import IncomingFile
+from mirror.core.content.socket_to_file import finished, write_all
+from mirror.core.disk import FREE_SHARE_MIN, Disk, DiskGuard
+from mirror.core.errors import CorruptError
+from mirror.core.threads import in_thread, in_thread_or_here
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Awaitable, Callable, Sequence
+    from pathlib import Path
+
+    from mirror.core.oci import Digest
+
+FILES_MAX: Final = 256
+"""Objects in the spool at the same time; each has two descriptors."""
+PUNCH_BYTES: Final = 8 * 1024 * 1024
+WINDOW_BYTES: Final = 128 * 1024 * 1024
+"""How much of a blob a window holds at a time."""
+RESERVED_BYTES: Final = 8 * 1024 * 1024
+"""Disk blocks are allocated in steps of this size. ext4 would allocate them for each page, which takes half of the CPU
+of writing. Steps of 4 to 16 MiB do equally well."""
+WINDOW_BYTES_MIN: Final = 4 * PUNCH_BYTES
+"""The least that a window needs, to be written at one end while it is read and punched at the other."""
+MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
+MEMORY_FILE_BYTES: Final = 16 * 1024 * 1024
+"""The limits for all files in memory, and for each. Further windows get half as much as the first, which still spans
+the buffers between agent and runtime."""
+MEMORY_PUNCH_BYTES: Final = 2 * 1024 * 1024
+"""`PUNCH_BYTES` for a file in memory: one huge page."""
+MEASURE_S: Final = 0.5
+"""How long a measurement of the disk's free space is used."""
+
+_PUNCH_HOLE: Final = 0x02
+_KEEP_SIZE: Final = 0x01
+_MFD_CLOEXEC: Final = 0x01
+_log = logging.getLogger("mirror.spool")
+_libc = ctypes.CDLL(None, use_errno=True)
+_fallocate = _libc.fallocate64 if hasattr(_libc, "fallocate64") else _libc.fallocate
+_fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+_memfd_create = getattr(_libc, "memfd_create", None)  # portable builds of Python lack `os.memfd_create`
+
+
+class Spool:
+    """At most `bytes_max` bytes in `FILES_MAX` files, which have no name in `directory`, as far as `guard` allows."""
+
+    def __init__(
+        self, directory: Path, bytes_max: int, guard: DiskGuard | None = None, free_share: float = FREE_SHARE_MIN
+    ) -> None:
+        self.reclaim: Callable[[], Awaitable[None]] | None = None
+        """Closes the files that nobody needs any more; called when space is short."""
+        self.window_bytes = min(WINDOW_BYTES, max(bytes_max // 8, WINDOW_BYTES_MIN))
+        self._directory = directory
+        self._guard = guard or DiskGuard()
+        self._free_share = free_share
+        self._bytes_max = bytes_max
+        self._spare_bytes = max(bytes_max // 16, WINDOW_BYTES_MIN)  # no file grows into these: they are for new blobs
+        self._limit = bytes_max  # less when the disk has less
+        self._used = 0
+        self._files: set[SpoolFile] = set()
+        self._measuring = asyncio.Lock()
+        self._measured_at = float("-inf")
+
+    async def prepare(self, size: int) -> None:
+        """Before `take` or `room_for`: measure the disk, and reclaim space if a blob of `size` bytes is short of it."""
+        await self._measure()
+        if self.reclaim is not None and self.room_for(size) != size:
+            await self.reclaim()
+
+    def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
+        """A file for a blob of `size` bytes; None when the spool is full.
+
+        A `whole` file has space for all of the blob from the start. It may take half of the free space.
+        """
+        room = self.room_for(size)
+        if room is None or (whole and room < size > self._free // 2):
+            return None
+        return self._add(SpoolFile(self, size if whole else room, digest if verify else None, size))
+
+    def take_window(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
+        """The smallest file for a blob that the runtime stores too; None when disk and memory are full."""
+        if (file := self.take_memory(digest, size, verify=verify)) or self.room_for(WINDOW_BYTES_MIN) is None:
+            return file
+        return self._add(SpoolFile(self, min(size, WINDOW_BYTES_MIN), digest if verify else None, size))
+
+    def take_memory(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
+        """A file in memory, which is a window if the blob exceeds `MEMORY_FILE_BYTES`; None at the limit."""
+        if self._bytes_max < size <= MEMORY_FILE_BYTES:  # the operator allows no copy of this size
+            return None
+        window = MEMORY_FILE_BYTES if self._in_memory < MEMORY_FILE_BYTES else MEMORY_FILE_BYTES // 2
+        room = size if size <= MEMORY_FILE_BYTES else window
+        if len(self._files) >= FILES_MAX or self._in_memory + room > MEMORY_BYTES_MAX or _memfd_create is None:
+            return None
+        return self._add(SpoolFile(self, room, digest if verify else None, size, in_memory=True))
+
+    def has_spare_memory(self, size: int) -> bool:
+        """Whether a blob that no client waits for may be kept in memory. Half of it is reserved for the others."""
+        fits = size <= min(MEMORY_FILE_BYTES, self._bytes_max) and self._in_memory + size <= MEMORY_BYTES_MAX // 2
+        return fits and _memfd_create is not None
+
+    def room_for(self, size: int) -> int | None:
+        """How many bytes of a blob a new file could hold at first; None when the spool is full."""
+        share = max(self._free // 3, WINDOW_BYTES_MIN)
+        room = size if size <= share else min(self.window_bytes, share)
+        return None if len(self._files) >= FILES_MAX or room > self._free else room
+
+    async def lend(self, more: int, size: int) -> bool:
+        """Grant `more` bytes to the file of a blob of `size` bytes, unless that could never be kept whole."""
+        if size > self._bytes_max - self._spare_bytes:
+            return False
+        await self._measure()
+        if self.reclaim is not None and more > self._free - self._spare_bytes:
+            await self.reclaim()
+        if more > self._free - self._spare_bytes:
+            return False
+        self._used += more
+        return True
+
+    def give_back(self, room: int) -> None:
+        """A file no longer needs so many bytes."""
+        self._used -= room
+
+    def remove(self, file: SpoolFile) -> None:
+        """A file is closed."""
+        self._files.discard(file)
+        self.give_back(0 if file.in_memory else file.room)
+
+    def _add(self, file: SpoolFile) -> SpoolFile:
+        self._files.add(file)
+        self._used += 0 if file.in_memory else file.room
+        return file
+
+    @property
+    def _in_memory(self) -> int:
+        return sum(file.room for file in self._files if file.in_memory)
+
+    @property
+    def _free(self) -> int:
+        return self._limit - self._used
+
+    async def _measure(self) -> None:
+        """Lower the limit to what the guard allows. A write that fails would waste the bytes that are on their way."""
+        clock = asyncio.get_running_loop().time
+        async with self._measuring:
+            if clock() - self._measured_at < MEASURE_S:
+                return
+            held, had_space = sum(file.held for file in self._files), self._limit >= WINDOW_BYTES_MIN
+            free, reason = await in_thread_or_here(self._free_on_disk)
+            self._limit = min(self._bytes_max, held + free)
+            self._measured_at = clock()
+            if had_space and self._limit < WINDOW_BYTES_MIN:
+                _log.warning(
+                    "the spool does not take more, so it uses memory: spool_dir %s: %s", self._directory, reason
+                )
+
+    def _free_on_disk(self) -> tuple[int, str]:
+        """The bytes that may be written, and why there are no more."""
+        try:
+            self.make().close()
+            disk = Disk.of(self._directory)
+        except OSError as error:
+            return 0, error.strerror or str(error)
+        available, reason = self._guard.available(disk, self._free_share), self._guard.describe(disk, self._free_share)
+        return (max(0, available.bytes), reason) if available.inodes > 0 else (0, "too few inodes")
+
+    def make(self) -> FileIO:
+        """A new file; blocks. Raises `OSError`."""
+        try:
+            return tempfile.TemporaryFile(dir=self._directory, buffering=0)
+        except FileNotFoundError:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            return tempfile.TemporaryFile(dir=self._directory, buffering=0)
+
+    def check(self) -> None:
+        """Warn at startup, not at the first pull, if no file can be created. This blocks."""
+        try:
+            self.make().close()
+        except OSError as error:
+            _log.warning(
+                "spool_dir %s cannot be used, so some layers are not shared during their download: %s",
+                self._directory,
+                error.strerror or error,
+            )
+
+
+class SpoolFile:
+    """A `mirror.stores.Ingest` that no store keeps. With a `digest` it is hashed.
+
+    `room` is how many of the blob's `size` bytes it may hold at a time. The blocking work is done in threads.
+    """
+
+    keeps = False
+
+    def __init__(
+        self, spool: Spool, room: int, digest: Digest | None, size: int = 0, *, in_memory: bool = False
+    ) -> None:
+        self.room = room
+        self.in_memory = in_memory
+        self.size = size
+        self._spool = spool
+        self._digest = digest
+        self._file = IncomingFile(_make_in_memory if in_memory else spool.make, digest, self._reserve)
+        self._reserved = 0  # of which blocks of RESERVED_BYTES, as bits: pieces come in any order
+        self._punched = self._skipped = 0
+        self._ended = False
+
+    @property
+    def verifies(self) -> bool:
+        """Whether `commit` verifies the bytes."""
+        return self._digest is not None
+
+    @property
+    def written(self) -> int:
+        """How many bytes are there; see `mirror.core.content.incoming_file`."""
+        return self._file.written
+
+    @property
+    def held(self) -> int:
+        """How many bytes it has on disk, at least."""
+        return 0 if self.in_memory else self.written - self._punched - self._skipped
+
+    @property
+    def block_bytes(self) -> int:
+        """`punch` stops at multiples of this."""
+        return MEMORY_PUNCH_BYTES if self.in_memory else PUNCH_BYTES
+
+    async def grow(self) -> bool:
+        """Reserve more space, so that the first byte can stay. False when the spool has none to spare."""
+        more = min(PUNCH_BYTES, self.size - self.room)
+        if more <= 0 or self._punched or not await self._spool.lend(more, self.size):
+            return False
+        self.room += more
+        return True
+
+    async def spill(self, reader: int) -> bool:
+        """The same for a window whose runtime has stopped. A file in memory moves to disk, and so does its `reader`."""
+        more = WINDOW_BYTES_MIN if self.in_memory else PUNCH_BYTES
+        if not await self._spool.lend(more, more):
+            return False
+        try:
+            if self.in_memory:
+                await finished(in_thread(self._move_to_disk, reader, more))
+            else:
+                self.room += more
+        except OSError as error:
+            _log.warning("the spool does not take more; is spool_dir full? %s", error)
+        finally:
+            self._spool.give_back(more if self.in_memory else 0)
+        return not self.in_memory
+
+    def shrink(self, needed: int) -> None:
+        """Return the space that a window does not need; `needed` bytes have to fit now."""
+        if self.in_memory:
+            self.room = min(self.room, self.size - self._punched)
+            return
+        room = min(self.room, max(self._spool.window_bytes, needed + RESERVED_BYTES))
+        self._spool.give_back(self.room - room)
+        self.room = room
+
+    async def write(self, chunks: Sequence[bytes]) -> bool:
+        """Add bytes; False when the disk does not take them."""
+        try:
+            await in_thread(self._file.write, chunks)
+        except OSError as error:
+            _log.warning(
+                "the spool does not take more, so objects are not shared while they come; is spool_dir full? %s", error
+            )
+            return False
+        return True
+
+    async def write_from(self, connection: socket.socket, wanted: int) -> int:
+        """Add what comes on a connection; see `mirror.stores.Ingest`."""
+        return await in_thread(self._file.write_from, connection, wanted)
+
+    def take_from(self, connection: socket.socket, wanted: int) -> int:
+        """The same in the caller's thread."""
+        return self._file.write_from(connection, wanted)
+
+    def skip(self, position: int) -> None:
+        """Start at `position`: the only reader has the bytes before it."""
+        self._file.skip(position)
+        self._skipped = position
+
+    async def put(self, chunk: bytes, position: int) -> None:
+        """Write bytes beyond what is written; see `mirror.stores.Ingest`."""
+        await in_thread(self._file.put, chunk, position)
+
+    async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
+        """The same with what comes on a connection."""
+        return await in_thread(self._file.put_from, connection, wanted, position)
+
+    async def extend(self, stop: int) -> bool:
+        """Count the bytes up to `stop` as written."""
+        try:
+            if self._digest is None:  # nothing is read
+                self._file.extend(stop)
+            else:
+                await in_thread(self._file.extend, stop)
+        except OSError as error:
+            _log.warning("the spool cannot be read: %s", error)
+            return False
+        return True
+
+    def reader(self) -> int:
+        """A descriptor on what was written, the caller's to close; after the first `write`."""
+        return self._file.reader()
+
+    async def punch(self, start: int, stop: int) -> bool:
+        """Free the space of bytes that no reader needs; False when this filesystem cannot."""
+        assert stop % self.block_bytes == 0, "a part of a folio must not be punched"
+        # Some kernels fill a hole in memory when a late reader touches it.
+        return await in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop)
+
+    async def commit(self) -> bool:
+        """Say whether it is kept (never). Raises `CorruptError` when the bytes were hashed and are wrong."""
+        if self._digest is not None and await in_thread_or_here(self._file.finish) != self._digest.hex:
+            raise CorruptError(f"the bytes are not {self._digest}")
+        return False
+
+    async def abort(self) -> None:
+        """Free the space; closing a large file takes up to 0.1 s, so that is for a thread as well."""
+        if not self._ended:
+            self._ended = True
+            try:
+                await in_thread_or_here(self._file.finish)
+            finally:
+                self._spool.remove(self)
+
+    def _reserve(self, file: int, start: int, stop: int) -> None:
+        """Allocate disk blocks, within `room`. If that fails, the write allocates them or fails itself."""
+        if self.in_memory:
+            return
+        for block in range(start // RESERVED_BYTES, -(-stop // RESERVED_BYTES)):
+            begin, end = block * RESERVED_BYTES, min((block + 1) * RESERVED_BYTES, self._punched + self.room)
+            if begin < end and not self._reserved >> block & 1:
+                _fallocate(file, _KEEP_SIZE, begin, end - begin)
+                self._reserved |= 1 << block
+
+    def _move_to_disk(self, reader: int, room: int) -> None:
+        """The descriptors keep their numbers, so pieces that are being sent stay valid."""
+        with self._file.held() as file, self._spool.make() as disk:
+            if file is not None:
+                position = self._punched
+                while position < self.written:
+                    if not (part := os.pread(file, MEMORY_PUNCH_BYTES, position)):
+                        raise OSError("the window cannot be read")
+                    write_all(disk.fileno(), part, position)
+                    position += len(part)
+                for descriptor in (file, reader):
+                    os.dup2(disk.fileno(), descriptor, inheritable=False)
+                self.in_memory, self.room = False, room
+
+    def _punch(self, start: int, stop: int) -> bool:
+        with self._file.held() as file:
+            if file is None:
+                return False
+            self._punched = stop
+            return int(_fallocate(file, _PUNCH_HOLE | _KEEP_SIZE, start, stop - start)) == 0
+
+
+def _make_in_memory() -> FileIO:
+    assert _memfd_create is not None
+    descriptor = _memfd_create(b"skvaller-spool", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return FileIO(descriptor, "r+")

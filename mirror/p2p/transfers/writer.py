@@ -1,0 +1,167 @@
+"""The writer of a transfer: it fills the file from a body, as fast as the readers allow.
+
+The body is a resume loop (`mirror.core.content.resuming`), so the writer never sees a change of source. It handles what
+any source can send:
+
+| piece | from | the writer |
+|---|---|---|
+| bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
+| `SocketPiece` | a peer | splices them into the file |
+| `GapsPiece` | many peers (`mirror.p2p.pieces.downloader`) | follows the first gap, while others write the pieces |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from itertools import chain
+from typing import TYPE_CHECKING, Final, Protocol
+
+from mirror.core.content.chunks import GapsPiece, SocketPiece, read_piece
+from mirror.core.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable, worth_waking
+from mirror.core.errors import UnavailableError
+from mirror.core.notifier import Notifier
+from mirror.core.threads import NoThreadError
+
+if TYPE_CHECKING:
+    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.source import Content
+    from mirror.stores import Ingest
+
+GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
+"""How much may wait in memory for the disk."""
+END_S: Final = 1.0
+"""How long a source may take to end after its last byte."""
+
+
+class Readers(Protocol):
+    """What a writer needs from its transfer."""
+
+    gaps: Gaps | None
+
+    async def wait_for_space(self, length: int) -> None:
+        """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
+        ...
+
+    def gather_s(self) -> float:
+        """How long bytes may collect in a connection before they are written."""
+        ...
+
+    def grown(self) -> None:
+        """The file has more bytes."""
+        ...
+
+
+class Writer:
+    """Appends the body of `content` to `file`."""
+
+    def __init__(self, content: Content, file: Ingest, readers: Readers) -> None:
+        assert content.descriptor.size is not None
+        self._content = content
+        self._size = content.descriptor.size
+        self._file = file
+        self._readers = readers
+        self._queue: list[bytes | SocketPiece | GapsPiece] = []
+        self._queued_bytes = 0
+        self._changed = Notifier()
+
+    async def run(self) -> None:
+        """Write up to the last byte, then close the body. Raises `UnavailableError` if the source or the disk fails."""
+        reading = asyncio.create_task(self._read())
+        reading.add_done_callback(lambda _: self._changed.notify())
+        try:
+            while self._file.written < self._size:
+                if self._queue:
+                    await self._write_next()
+                    self._changed.notify()
+                elif reading.done():
+                    raise reading.exception() or UnavailableError("the source ended early")
+                else:
+                    await self._changed.wait()
+            await asyncio.wait([reading], timeout=END_S)  # so the source learns that all of it was taken
+        finally:
+            reading.cancel()
+            await finished(self._close(reading))
+
+    async def _close(self, reading: asyncio.Task[None]) -> None:
+        await asyncio.gather(reading, return_exceptions=True)
+        await self._content.body.aclose()
+
+    async def _read(self) -> None:
+        """Queue the body's pieces. The body may go on only when a piece that is not in memory has been taken."""
+        gaps = self._readers.gaps
+        async with aclosing(self._content.body.pieces()) as pieces:
+            async for piece in pieces:
+                if gaps is not None and not (gaps.in_order or isinstance(piece, GapsPiece)):
+                    await gaps.stop()
+                if isinstance(piece, SocketPiece | GapsPiece):
+                    self._queue.append(piece)
+                    self._changed.notify()
+                    while self._queue:
+                        await self._changed.wait()
+                    continue
+                async with aclosing(read_piece(piece)) as chunks:
+                    async for chunk in chunks:
+                        while self._queued_bytes >= GATHERED_BYTES_MAX:
+                            await self._changed.wait()
+                        self._queue.append(chunk)
+                        self._queued_bytes += len(chunk)
+                        self._changed.notify()
+
+    async def _write_next(self) -> None:
+        piece = self._queue[0]
+        if not isinstance(piece, bytes):
+            await (self._follow(piece) if isinstance(piece, GapsPiece) else self._splice(piece))
+            self._queue.clear()
+            return
+        chunks, length = [each for each in self._queue if isinstance(each, bytes)], self._queued_bytes
+        del self._queue[: len(chunks)]
+        self._queued_bytes = 0
+        self._changed.notify()
+        await self._readers.wait_for_space(length)
+        if not await self._file.write(chunks):
+            raise UnavailableError("the disk took no more")
+        self._readers.grown()
+
+    async def _follow(self, piece: GapsPiece) -> None:
+        """Count the pieces that are in the file as written, up to the first gap."""
+        start, gaps = self._file.written, piece.gaps
+        while piece.sent < piece.length:
+            stop = min(gaps.reached, start + piece.length)
+            if stop > self._file.written:
+                if not await self._file.extend(stop):
+                    raise UnavailableError("what came in pieces cannot be read")
+                piece.sent = self._file.written - start
+                self._content.givers += {*chain.from_iterable(gaps.givers.values())}.difference(self._content.givers)
+                self._content.relays += gaps.relays.difference(self._content.relays, self._content.givers)
+                self._readers.grown()
+            elif piece.failure:
+                return
+            else:
+                await gaps.changed()
+
+    async def _splice(self, piece: SocketPiece) -> None:
+        """Move bytes from a connection into the file without reading them; ends early as `read_piece` does."""
+        length = wanted = 0
+        while piece.sent < piece.length:
+            is_fast = 0 < length == wanted
+            wanted = min(BATCH_BYTES, piece.length - piece.sent)
+            await self._readers.wait_for_space(wanted)
+            try:
+                if not is_fast:
+                    enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))
+                    await readable(piece.socket, enough, piece.silence_s, self._readers.gather_s())
+                length = await finished(self._file.write_from(piece.socket, wanted))
+            except (NoRoomError, NoThreadError) as error:
+                raise UnavailableError(f"nothing more can be written: {error}") from None
+            except BlockingIOError:
+                length = 0
+                continue
+            except OSError as error:
+                piece.failure = str(error)
+                return
+            if not length:
+                piece.failure = f"it ended {piece.length - piece.sent} bytes early"
+                return
+            piece.sent += length
+            self._readers.grown()

@@ -1,0 +1,215 @@
+"""Has nodes of the cluster prefetch images, and follows them until all have ended or the time is over.
+
+The agent that was asked to leads: it tells each node what it is to have, at most so many at a time, and asks how far
+they are. If it ends, nodes that were told go on. A node whose agent restarts meanwhile is told again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import deque
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final
+
+from gossip import UnansweredError
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.prefetch.jobs import State
+from mirror.prefetch.messages import Report, nothing_pushed, read_reports, write_question
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from gossip import Member
+    from mirror.prefetch.messages import PushedDigest
+
+    Ask = Callable[[str, bytes, float], Awaitable[bytes]]
+
+TURN_S: Final = 1.0
+TURN_S_PER_NODE: Final = 0.005
+"""Nodes are asked once in a turn, which is longer where there are many: 5 s for 1,000."""
+ANSWER_S_MAX: Final = 3.0
+AT_ONCE_MAX: Final = 64
+"""Questions that wait for an answer."""
+RUNNING_MAX: Final = 8
+KEPT_MAX: Final = 8
+"""Rollouts that are remembered."""
+TOO_OLD: Final = "its agent is too old to prefetch: update it"
+KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
+LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
+
+
+class Progress(Enum):
+    """How far a node is."""
+
+    WAITING = "waiting"
+    """It was not told yet."""
+    WORKING = "working"
+    DONE = "done"
+    FAILED = "failed"
+    LATE = "late"
+
+
+@dataclass(slots=True)
+class Follower:
+    """A node that is to have the images."""
+
+    name: str
+    zone: str
+    progress: Progress = Progress.WAITING
+    reason: str = ""
+    reports: dict[str, Report] = field(default_factory=dict)
+
+    @property
+    def ended(self) -> bool:
+        """Whether nothing more is expected of it."""
+        return self.progress not in {Progress.WAITING, Progress.WORKING}
+
+
+class Rollout:
+    """Images for nodes: `at_once` nodes at a time, and `timeout_s` for all. `ask` is `gossip.Node.ask`."""
+
+    def __init__(
+        self,
+        ask: Ask,
+        images: Sequence[str],
+        members: Sequence[Member],
+        *,
+        at_once: int,
+        timeout_s: float,
+        pushed: PushedDigest = nothing_pushed,
+    ) -> None:
+        assert images
+        assert at_once > 0
+        self.number = 0
+        self._ask = ask
+        self._pushed = pushed
+        self._images = tuple(images)
+        self._at_once = at_once
+        self._timeout_s = timeout_s
+        self._started_at = time.time()
+        self._nodes = [Follower(each.name, each.zone) for each in sorted(members, key=lambda each: each.name)]
+        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
+        for node, member in zip(self._nodes, sorted(members, key=lambda each: each.name), strict=True):
+            if PLATFORM not in member.attributes:
+                node.progress, node.reason = Progress.FAILED, TOO_OLD
+
+    @property
+    def ended(self) -> bool:
+        """Whether all nodes have ended."""
+        return all(node.ended for node in self._nodes)
+
+    async def run(self) -> None:
+        """Tell and follow the nodes."""
+        until = time.monotonic() + self._timeout_s
+        while not self.ended and time.monotonic() < until:
+            working = [node for node in self._nodes if node.progress is Progress.WORKING]
+            waiting = [node for node in self._nodes if node.progress is Progress.WAITING]
+            asked = working + waiting[: max(0, self._at_once - len(working))]
+            await asyncio.gather(*(self._follow(node) for node in asked))
+            if not self.ended:
+                turn_s = max(TURN_S, TURN_S_PER_NODE * len(asked))
+                await asyncio.sleep(max(0.0, min(turn_s, until - time.monotonic())))
+        for node in self._nodes:
+            if not node.ended:
+                node.reason = node.reason or _how_far(node)
+                node.progress = Progress.LATE
+
+    async def _follow(self, node: Follower) -> None:
+        """Tell a node what it does not know that it is to have, or ask how far it is."""
+        missing = [image for image in self._images if image not in node.reports]
+        async with self._slots:
+            try:
+                question = write_question(missing or self._images, wish=bool(missing), pushed=self._pushed)
+                answer = await self._ask(node.name, question, ANSWER_S_MAX)
+                reports = {each.image: self._checked(each) for each in read_reports(answer)}
+            except UnansweredError:
+                node.progress, node.reason = Progress.WORKING, "it does not answer"
+                return
+            except ValueError:
+                node.progress, node.reason = Progress.FAILED, "its answer makes no sense"
+                return
+        # What a node that restarted does not know any more it is told in the next turn.
+        node.reports = (node.reports if missing else {}) | reports
+        if len(node.reports) < len(self._images):
+            node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if missing else ""
+            return
+        failed = [each for each in node.reports.values() if each.state is State.FAILED]
+        if all(each.state in {State.PRESENT, State.DONE, State.FAILED} for each in node.reports.values()):
+            node.progress = Progress.FAILED if failed else Progress.DONE
+        else:
+            node.progress = Progress.WORKING
+        many = len(self._images) > 1
+        waits = [each for each in node.reports.values() if each.state is State.WAITING and each.reason]
+        node.reason = "; ".join(f"{each.image}: {each.reason}" if many else each.reason for each in failed or waits)
+
+    def _checked(self, report: Report) -> Report:
+        """A pushed tag that a node had before may be any build. Agents of 0.2.0 do not pull it again."""
+        if report.state is State.PRESENT and self._pushed(report.image):
+            return replace(report, state=State.FAILED, reason=KEEPS_OLD_BUILD)
+        return report
+
+    def view(self) -> dict[str, Any]:
+        """All of it for people and programs."""
+        return {
+            "number": self.number,
+            "images": self._images,
+            "started_at": self._started_at,
+            "timeout_s": self._timeout_s,
+            "ended": self.ended,
+            "nodes": [_shown(node) for node in self._nodes],
+        }
+
+
+class Rollouts:
+    """Those that this agent leads or led."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._kept: deque[Rollout] = deque(maxlen=KEPT_MAX)
+        self._new: asyncio.Queue[Rollout] = asyncio.Queue()
+
+    def start(self, rollout: Rollout) -> None:
+        """Begin one. Raises ValueError when too many are going on."""
+        if sum(not each.ended for each in self._kept) >= RUNNING_MAX:
+            raise ValueError(f"this agent leads {RUNNING_MAX} already: wait, or ask another one")
+        rollout.number = next(self._numbers)
+        self._kept.append(rollout)
+        self._new.put_nowait(rollout)
+
+    async def run(self) -> None:
+        """Lead them, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                rollout = await self._new.get()
+                tasks.create_task(rollout.run())
+
+    def view(self) -> list[dict[str, Any]]:
+        """The last ones, the newest first."""
+        return [each.view() for each in reversed(self._kept)]
+
+
+def _how_far(node: Follower) -> str:
+    done, total = _bytes(node)
+    return f"{100 * done // total} % have come" if total else "it has not begun"
+
+
+def _bytes(node: Follower) -> tuple[int, int]:
+    reports = node.reports.values()
+    return sum(each.bytes_done for each in reports), sum(each.bytes_total for each in reports)
+
+
+def _shown(node: Follower) -> dict[str, Any]:
+    done, total = _bytes(node)
+    return {
+        "name": node.name,
+        "zone": node.zone,
+        "state": node.progress.value,
+        "reason": node.reason,
+        "bytes_done": done,
+        "bytes_total": total,
+        "seconds": sum(each.seconds for each in node.reports.values()),
+        "present": bool(node.reports) and all(each.state is State.PRESENT for each in node.reports.values()),
+    }

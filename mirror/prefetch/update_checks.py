@@ -1,0 +1,89 @@
+"""Checks an update before this node announces it, because other nodes will download and unpack its image.
+
+- **The runtime has stored the image's manifest.** containerd fetches it only after its image verifiers have agreed.
+- **The registry has the image in that repository.** Nodes serve a digest under any name, so a pod could otherwise pass
+  off its own image as a new version of another one. A tag was resolved by the registry. For a digest the registry is
+  asked, with the pod's own Authorization header, unless another node has announced the image before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import SourceError
+from mirror.core.oci import Digest, parse_image_name
+from mirror.p2p.cluster.keys import content_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import NoReturn
+
+    from gossip import Node
+    from mirror.core.oci import Repository
+    from mirror.p2p.cluster.image_updates import Update
+    from mirror.p2p.cluster.keys import Use
+    from mirror.prefetch.public import PublicImages
+
+VETTING_S_MAX: Final = 60.0
+"""How long the runtime and the registry may take together. containerd allows each verifier 10 s."""
+LOOK_S: Final = 0.05
+PENDING_MAX: Final = 32
+"""Updates that are checked at the same time. Further ones are not announced."""
+ACCEPTED_MAX: Final = 1024
+"""Images that are remembered as being in their repository, for the later steps of a rollout and for a rollback."""
+
+log = logging.getLogger("mirror.prefetch")
+
+
+class Vetting:
+    """Checks the updates that are submitted, while `run` runs."""
+
+    def __init__(self, node: Node, registries: PublicImages) -> None:
+        self._node = node
+        self._registries = registries
+        self._submitted: asyncio.Queue[tuple[Update, str | None]] = asyncio.Queue()
+        self._pending = 0
+        self._accepted: OrderedDict[tuple[Repository, Digest], None] = OrderedDict()
+
+    def submit(self, update: Update, authorization: str | None) -> None:
+        """Have an update checked. `authorization` is the header with which the runtime asked for the new image."""
+        if self._pending < PENDING_MAX:
+            self._pending += 1
+            self._submitted.put_nowait((update, authorization))
+
+    def accept(self, image: Use) -> None:
+        """Remember that the registry has an image in its repository."""
+        key = parse_image_name(image.image)[0], image.digest
+        self._accepted[key] = None
+        self._accepted.move_to_end(key)
+        if len(self._accepted) > ACCEPTED_MAX:
+            self._accepted.popitem(last=False)
+
+    async def run(self, announce: Callable[[Update], None]) -> NoReturn:
+        """Call `announce` with each update that passes, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._vet(*await self._submitted.get(), announce))
+
+    async def _vet(self, update: Update, authorization: str | None, announce: Callable[[Update], None]) -> None:
+        new = update.new
+        repository, reference = parse_image_name(new.image)
+        try:
+            async with asyncio.timeout(VETTING_S_MAX):
+                # A container that runs the image proves more, and Docker's images need not be in the store.
+                while not (update.confirmed or self._node.holds(content_key(new.digest))):  # noqa: ASYNC110 (no event)
+                    await asyncio.sleep(LOOK_S)
+                if isinstance(reference, Digest) and (repository, new.digest) not in self._accepted:
+                    await self._registries.check_exists(repository, reference, authorization)
+        except TimeoutError:
+            log.info("%s starts no rollout: the runtime did not fetch it, or the registry did not answer", new.image)
+        except SourceError as error:
+            log.info("%s starts no rollout: the registry does not confirm it: %s", new.image, error)
+        else:
+            self.accept(new)
+            announce(update)
+        finally:
+            self._pending -= 1

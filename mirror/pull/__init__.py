@@ -1,0 +1,15 @@
+"""Answers a client's request for a manifest or a blob.
+
+`oci_api` parses the request. `admission` applies the registry's rules (`policy`), resolves a tag to a digest
+(`tag_resolution`, `outages`) and authorizes private images (`authorization`). `sources` then picks the source: this
+node's store, another node, or the registry.
+
+Read `admission.py` first, and then `sources.py`.
+"""
+
+from typing import TYPE_CHECKING
+
+from mirror.compat import released
+
+if not TYPE_CHECKING:  # a former module had this name
+    __getattr__ = released.names_of(__name__)

@@ -1,0 +1,157 @@
+"""Applies the operator's policy to each request, before any source sees it.
+
+1. An object that is not mirrored (a filter, a loopback name, the kill switch) gets a 404, so the runtime goes to the
+   registry itself.
+2. A tag is resolved (`mirror.pull.tag_resolution`). From then on the request is by digest.
+3. An object of a protected registry is served only to clients that the registry authorizes
+   (`mirror.pull.authorization`).
+
+Then `mirror.pull.sources` answers. A registry's refusal is relayed unchanged, with one exception: after a wrong
+password the challenge is left out, because containerd would try that password five times, which can lock an account.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from mirror.compat import released
+from mirror.core.errors import NotFoundError, RefusedError
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.protection import Protection
+from mirror.pull.policy import REGISTRIES_MAX, is_loopback
+from mirror.upstream.challenge import is_basic
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from mirror.core.content.listings import Listing, ListingRequest, Lists
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Reference, Repository
+    from mirror.pull.authorization import Authorization
+    from mirror.pull.policy import Policy
+    from mirror.pull.tag_resolution import Tags
+
+log = logging.getLogger("mirror.admission")
+
+
+class Admission:
+    """`pull` and `lists` (a `Source` and a `Lists`) for the requests that the policy allows.
+
+    `named` is called with the manifest that a tag resolved to, unless its registry is protected.
+    """
+
+    def __init__(
+        self,
+        pull: Source,
+        lists: Lists,
+        tags: Tags,
+        authorization: Authorization,
+        policy: Callable[[], Policy],
+        *,
+        named: Callable[[Request], None] = lambda _request: None,
+    ) -> None:
+        self._named = named
+        self._logged: set[str] = set()
+        self._pull = pull
+        self._lists = lists
+        self._tags = tags
+        self._authorization = authorization
+        self._policy = policy
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        with self._passing(request):
+            if not isinstance(request.reference, Digest):
+                descriptor = await self._tags.resolve(request)
+                if not self._policy().is_protected(request.repository.registry):
+                    self._named(request.by_digest(descriptor.digest))
+                return descriptor
+            await self._authorization.check(request)
+            return await self._pull.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object."""
+        with self._passing(request):
+            if isinstance(request.reference, Digest):
+                await self._authorization.check(request)
+            else:
+                request = request.by_digest((await self._tags.resolve(request)).digest)
+            return await self._authorization.listing(request, await self._pull.open(request))
+
+    at_hand = released.Method("cached_objects.admission_at_hand")
+
+    async def list(self, request: ListingRequest) -> Listing:
+        """Get one page of a list."""
+        with _not_repeated(request.authorization):
+            self._admit(request.repository, request.subject)
+            return await self._lists.list(request)
+
+    @contextmanager
+    def _passing(self, request: Request) -> Iterator[None]:
+        with _not_repeated(request.authorization):
+            self._admit(request.repository, request.reference)
+            yield
+
+    def _admit(self, repository: Repository, reference: Reference | None) -> None:
+        if not self._policy().mirrors(repository, reference):
+            self._log_loopback(repository.registry)
+            raise NotFoundError(f"{repository} is not mirrored")
+
+    def _log_loopback(self, registry: str) -> None:
+        """No rule of the operator's explains why such a registry is not mirrored, so the log does, once."""
+        is_new = registry not in self._logged and len(self._logged) < REGISTRIES_MAX
+        if is_new and is_loopback(registry) and not self._policy().of(registry).mirror:
+            self._logged.add(registry)
+            log.info("%s is not mirrored: a loopback name means another registry on each machine", registry)
+
+
+class Switched:
+    """Serves peers while mirroring is on, and objects of a protected registry only to peers that protect it too.
+
+    `source` includes objects in flight. `store` has only stored ones, behind `mirror.pull.provenance`.
+    """
+
+    def __init__(self, source: Source, policy: Callable[[], Policy], store: Source | None = None) -> None:
+        self._source = source
+        self._policy = policy
+        self._store = store
+
+    at_hand = released.Method("cached_objects.switched_at_hand")
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the source does. For a protected registry only the store answers: the peer takes that as provenance."""
+        self._check(request)
+        if self._store is not None and Protection.parse(request.protection).covers(request.repository.registry):
+            return await self._store.resolve(request)
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """As the source does."""
+        self._check(request)
+        return await self._source.open(request)
+
+    def _check(self, request: Request) -> None:
+        if refusal := self._refusal(request):
+            raise NotFoundError(refusal)
+
+    def _refusal(self, request: Request) -> str:
+        """Why the member that asks is not given an object; "" if it may be."""
+        policy, registry = self._policy(), request.repository.registry
+        if not policy.mirroring:
+            return "nothing is mirrored"
+        if policy.is_protected(registry) and not Protection.parse(request.protection).covers(registry):
+            return f"{registry} is protected, and the requesting node does not enforce that rule"
+        return ""
+
+
+@contextmanager
+def _not_repeated(authorization: str | None) -> Iterator[None]:
+    """Leave the challenge out of the answer to a password that was refused."""
+    try:
+        yield
+    except RefusedError as refusal:
+        if refusal.status != 401 or not is_basic(authorization):
+            raise
+        raise refusal.without_challenge() from refusal

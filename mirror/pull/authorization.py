@@ -1,0 +1,207 @@
+"""Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
+
+The agent has no credentials. It asks the registry with the client's own header, and relays a refusal. A request needs
+two things:
+
+1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
+   `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. A repository that the registry
+   serves anonymously is public.
+2. The repository has the object. Either the registry said so (it is *attested*), or a manifest of the repository lists
+   it and some node stores it under that repository (`mirror.pull.provenance`). A manifest alone proves nothing: its
+   author can list any digest, and objects in flight are shared between all repositories of a registry.
+
+`unreachable = "open"` admits every client only if the registry does not answer at all
+(`mirror.upstream.error_responses`), and is down for the runtime too (`mirror.pull.outages.detection`).
+`mirror.upstream.source.Upstream.authorize` defines what counts as an authorization.
+
+The cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import OrderedDict
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from mirror.core.content.manifest import listed
+from mirror.core.content.source import MemoryBody, read_all
+from mirror.core.content.trace import RequestTrace
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind
+from mirror.upstream.challenge import Challenge, expires_at
+from mirror.upstream.error_responses import InconclusiveError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Repository
+    from mirror.pull.outages.detection import Outages
+    from mirror.pull.policy import Policy
+    from mirror.upstream.source import Attesting
+
+Element = TypeVar("Element")
+
+log = logging.getLogger("mirror.authorization")
+
+YES_S: Final = 300.0
+"""How long an authorization is cached. More saves requests, but a client that lost access keeps it for as long."""
+NO_S: Final = 60.0
+"""How long a repository counts as private before the agent tries an anonymous token again."""
+CLIENTS_MAX: Final = 4096
+OBJECTS_MAX: Final = 65536
+"""The limits for cached authorizations and attested objects. The oldest entry is dropped first."""
+
+_ANYBODY: Final = b""
+
+
+class Authorization:
+    """Asks the registries, and caches their answers. `key` hashes headers; `clock` is in seconds of Unix time.
+
+    `stored` describes the objects that some node stores under the requested repository. It is needed wherever
+    objects in flight are shared; without it, manifests are trusted. Without `outages`, the runtime is not asked.
+    """
+
+    def __init__(
+        self,
+        upstream: Attesting,
+        policy: Callable[[], Policy],
+        *,
+        clock: Callable[[], float],
+        key: bytes,
+        stored: Source | None = None,
+        outages: Outages | None = None,
+    ) -> None:
+        self._outages = outages
+        self._upstream = upstream
+        self._stored = stored
+        self._policy = policy
+        self._clock = clock
+        self._key = key
+        self._admitted: _Remembered[tuple[Repository, bytes]] = _Remembered(CLIENTS_MAX, clock)
+        self._private: _Remembered[Repository] = _Remembered(CLIENTS_MAX, clock)
+        self._attested: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
+        self._listed: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
+
+    def admits(self, repository: Repository, authorization: str | None) -> bool:
+        """Whether a client with this header has a cached authorization for the repository, or needs none."""
+        return (
+            not self._policy().is_protected(repository.registry)
+            or (repository, _ANYBODY) in self._admitted
+            or (repository, self._hash(authorization)) in self._admitted
+        )
+
+    def admits_unasked(
+        self, repository: Repository, authorization: str | None, failure: UnavailableError | None = None
+    ) -> bool:
+        """The same after asking the registry ended in `failure`; None stands for an outage."""
+        return self._opens(repository.registry, failure) or self.admits(repository, authorization)
+
+    async def check(self, request: Request) -> None:
+        """Authorize a request by digest, or raise the error that the client gets."""
+        repository = request.repository
+        if not self._policy().is_protected(repository.registry):
+            return
+        if self.admits(repository, request.authorization) and await self._is_in_repository(request):
+            return
+        try:
+            await self.resolve(request)
+        except UnavailableError as error:
+            if not self._opens(repository.registry, error):
+                raise
+            if self._outages and not await self._outages.is_outage(repository, error):
+                raise
+            log.warning('serving %s without authorization (unreachable = "open"): %s', repository, error)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Ask the registry itself for an object as this client, and cache the authorization. Raises `SourceError`."""
+        admitted = self._hash(request.authorization)
+        try:
+            descriptor = await self._upstream.authorize(request)
+        except RefusedError as refusal:
+            public = await self._as_anybody(request, refusal)
+            if public is None:
+                raise
+            descriptor, admitted = public, _ANYBODY
+        ends = self._clock() + YES_S
+        if request.authorization is not None and admitted != _ANYBODY:
+            ends = min(ends, expires_at(request.authorization) or ends)
+        self._admitted.add((request.repository, admitted), ends)
+        self.attested(request.repository, request.kind, descriptor.digest)
+        return descriptor
+
+    def attested(self, repository: Repository, kind: Kind, digest: Digest) -> None:
+        """Record that the registry has an object in a repository."""
+        self._attested.add((repository, kind, digest), self._clock() + YES_S)
+
+    async def listing(self, request: Request, content: Content) -> Content:
+        """Return the content. For a manifest of a protected registry, first record the objects that it lists."""
+        is_whole_manifest = request.kind is Kind.MANIFEST and content.positions and not content.partial
+        if not (is_whole_manifest and self._policy().is_protected(request.repository.registry)):
+            return content
+        data = await read_all(content.body, MANIFEST_BYTES_MAX)
+        for each in listed(data):
+            if not each.elsewhere:
+                self._listed.add((request.repository, each.kind, each.digest), self._clock() + YES_S)
+        content.body = MemoryBody(data)
+        return content
+
+    async def _is_in_repository(self, request: Request) -> bool:
+        """Whether the object is known to be in the repository without asking the registry."""
+        wanted = (request.repository, request.kind, request.digest)
+        if wanted in self._attested:
+            return True
+        if wanted not in self._listed:
+            return False
+        if self._stored is not None:
+            try:
+                await self._stored.resolve(replace(request, missed=set(), trace=RequestTrace()))
+            except SourceError:
+                return False
+        return True
+
+    def _opens(self, registry: str, failure: UnavailableError | None) -> bool:
+        """Whether `unreachable = "open"` applies after this failure."""
+        return self._policy().opens_unasked(registry) and not isinstance(failure, InconclusiveError)
+
+    async def _as_anybody(self, request: Request, refusal: RefusedError) -> Descriptor | None:
+        """Retry with an anonymous token for a client without credentials; None unless the repository is public."""
+        challenge = Challenge.find(refusal.headers)
+        if request.authorization is not None or refusal.status != 401 or challenge is None:
+            return None
+        if request.repository in self._private:
+            return None
+        try:
+            token = await self._upstream.token_for_anybody(request.repository.registry, challenge)
+            return await self._upstream.authorize(replace(request, authorization=f"Bearer {token}"))
+        except RefusedError:
+            self._private.add(request.repository, self._clock() + NO_S)
+        except SourceError as error:
+            log.info("cannot check whether %s is public: %s", request.repository, error)
+        return None
+
+    def _hash(self, authorization: str | None) -> bytes:
+        """The cache key for a header, so that no credentials are stored."""
+        if authorization is None:
+            return _ANYBODY
+        return hashlib.blake2b(authorization.encode(), key=self._key, digest_size=16).digest()
+
+
+class _Remembered(Generic[Element]):
+    """A bounded set whose elements expire, at a time in seconds of Unix time."""
+
+    def __init__(self, elements_max: int, clock: Callable[[], float]) -> None:
+        self._elements_max = elements_max
+        self._clock = clock
+        self._ends: OrderedDict[Element, float] = OrderedDict()
+
+    def __contains__(self, element: Element) -> bool:
+        return self._ends.get(element, 0.0) > self._clock()
+
+    def add(self, element: Element, ends: float) -> None:
+        self._ends[element] = ends
+        self._ends.move_to_end(element)
+        if len(self._ends) > self._elements_max:
+            self._ends.popitem(last=False)

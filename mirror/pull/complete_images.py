@@ -1,0 +1,103 @@
+"""Serves a manifest to podman and similar clients only if the agent can get all of its blobs.
+
+These clients take a whole image from the host that served its manifest. If that host lacks a blob, the pull fails even
+though the registry has it. So the agent first resolves each blob. If one is missing, it answers 404 for the manifest,
+and the client pulls the whole image from the registry.
+
+An index binds these clients too. When an index comes from a node, the agent asks the registry whether it would serve
+that index to this client. If it refuses, everything that the index lists must be available. During an outage no source
+has more, so the index is served.
+
+Why a blob is missing does not matter: a 401, a 403 or a timeout also turns the manifest into a 404. Only a refusal of
+the manifest itself is relayed. These clients read challenges at `/v2/` only (`mirror.config.settings.registry_ports`),
+and send the registry's credentials only to the registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.manifest import Listed, listed
+from mirror.core.content.source import Content, MemoryBody, read_all
+from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, Kind, manifest_media_type
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.core.content.source import Request, Source
+    from mirror.core.oci import Descriptor
+    from mirror.upstream.source import Attesting
+
+ASKED_AT_ONCE_MAX: Final = 8
+ATTESTED_S_MAX: Final = 1.0
+"""How long the registry may take to authorize an index. After that it counts as down."""
+
+
+class AllOrNothing:
+    """A `Source` in front of another one. It checks the requests that have `Request.all_or_nothing`.
+
+    `registries` authorize an index; without them every index is served. A registry that `is_down` is not asked: it
+    may still send challenges.
+    """
+
+    def __init__(
+        self, source: Source, registries: Attesting | None = None, is_down: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        self._is_down = is_down
+        self._source = source
+        self._registries = registries
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object without a check: these clients fetch manifests with GET."""
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. Raises `NotFoundError` for a manifest of which a blob is missing."""
+        content = await self._source.open(request)
+        if not request.all_or_nothing or request.kind is not Kind.MANIFEST or content.partial:
+            return content
+        data = await read_all(content.body, MANIFEST_BYTES_MAX)
+        objects = [each for each in listed(data) if not each.elsewhere]
+        is_index = manifest_media_type(data) in {OCI_INDEX, DOCKER_LIST}
+        if not is_index or await self._is_refused(request.by_digest(content.descriptor.digest), content):
+            await self._check(request, objects)
+        content.body = MemoryBody(data)
+        return content
+
+    async def _is_refused(self, index: Request, content: Content) -> bool:
+        """Whether the registry would refuse an index to this client."""
+        if self._registries is None or content.source == "upstream" or self._is_down(index.repository.registry):
+            return False
+        try:
+            async with asyncio.timeout(ATTESTED_S_MAX):
+                await self._registries.authorize(index)
+        except (UnavailableError, TimeoutError):
+            return False
+        except SourceError:
+            return True
+        return False
+
+    async def _check(self, request: Request, objects: list[Listed]) -> None:
+        slots = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
+
+        async def check(wanted: Listed) -> None:
+            part = replace(request, kind=wanted.kind, reference=wanted.digest, range=None, size=wanted.size)
+            async with slots:
+                if wanted.kind is Kind.BLOB:
+                    await self._source.resolve(part)
+                else:
+                    content = await self.open(part)
+                    await content.body.aclose()
+
+        reason = None
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for each in objects:
+                    tasks.create_task(check(each))
+        except* SourceError as group:
+            reason = group.exceptions[0]  # not raised here: Python before 3.11.4 would wrap it in a group
+        if reason is not None:
+            raise NotFoundError(f"not all of its blobs can be had here: {reason}") from reason

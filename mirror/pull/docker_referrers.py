@@ -1,0 +1,67 @@
+"""Keeps Docker's lookup of signatures from failing a pull during an outage (`mirror.core.content.signature_lookups`).
+
+Docker pulls an image whether or not it is signed, so it is told that there are no referrers. No other client is: to a
+signature checker, an empty list means "unsigned".
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from starlette.datastructures import Headers
+from starlette.responses import JSONResponse
+
+from mirror.core.content.signature_lookups import REFERRERS_TAG, is_docker
+from mirror.core.errors import Code
+from mirror.core.oci import OCI_INDEX
+from mirror.pull.oci_api.request import read_registry
+from mirror.pull.oci_api.response import ErrorResponse
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+    from mirror.upstream.source import Upstream
+
+_LOOKUP: Final = re.compile(rf"/(?:(?P<list>referrers)/sha256:[0-9a-f]{{64}}|manifests/{REFERRERS_TAG})\Z")
+
+
+class DockerReferrersMiddleware:
+    """Answers Docker's lookups with "none" if the registry cannot answer them."""
+
+    def __init__(self, app: ASGIApp, upstream: Upstream) -> None:
+        self._app = app
+        self._upstream = upstream
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass the request on, unless it is such a lookup."""
+        lookup = _LOOKUP.search(scope["path"]) if scope.get("method") == "GET" else None
+        if lookup is None or not is_docker(Headers(scope=scope).get("user-agent", "")):
+            await self._app(scope, receive, send)
+            return
+        registry = read_registry(scope)
+        none: Response = ErrorResponse(Code.MANIFEST_UNKNOWN, "the registry is down, and no referrers are known")
+        if lookup["list"]:
+            none = JSONResponse({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": []}, media_type=OCI_INDEX)
+        if self._upstream.condition.is_down(registry):
+            await none(scope, receive, send)
+        elif lookup["list"] and self._upstream.has_mirrors(registry):
+            # The agent asks only the registry for lists, and a firewall may block that. Docker asks the next mirror.
+            await ErrorResponse(Code.NAME_UNKNOWN, "ask the next mirror")(scope, receive, send)
+        elif not await self._try(scope, receive, send):
+            await none(scope, receive, send)
+
+    async def _try(self, scope: Scope, receive: Receive, send: Send) -> bool:
+        """Let the app answer. Returns False, and sends nothing, if it failed and Docker would fail too."""
+        is_sent = True
+
+        async def send_unless_failed(message: Message) -> None:
+            nonlocal is_sent
+            if message["type"] == "http.response.start" and message["status"] == Code.UNAVAILABLE.status:
+                is_sent = read_registry(scope) in self._upstream.condition.cut_off
+            if is_sent:
+                await send(message)
+
+        await self._app(scope, receive, send_unless_failed)
+        return is_sent

@@ -1,0 +1,248 @@
+"""The HTTP edge: a read-only OCI registry, as a Starlette app, in front of any `Source`.
+
+The same app serves the client port (its source is the whole policy of a pull), the peer port (its source is this
+node's store) and, in the demo, the upstream registry. The response that a runtime gets after a failure matters as much
+as the bytes: see `mirror.core.errors`, and `mirror.pull.oci_api.response` for what happens after the first byte.
+
+Source: OCI distribution-spec 1.1, "Pulling manifests", "Pulling blobs", "Error Codes"; `?ns=` is containerd's way
+to name the registry that a mirror stands for (containerd docs/hosts.md, "registry host namespace").
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import Request as HttpRequest
+from starlette.responses import Response
+from starlette.routing import Route
+
+from mirror.core.content.trace import ResponseRecord
+from mirror.core.errors import (
+    Code,
+    NotFoundError,
+    NotYetError,
+    RefusedError,
+    RequestError,
+    SourceError,
+    UnavailableError,
+)
+from mirror.core.http_server.waiting_limit import Crowd
+from mirror.core.oci import Kind
+from mirror.p2p.peers.headers import READER_HEADER, read_member
+from mirror.pull.oci_api.request import has_already, read_headers, read_listing, read_path, read_registry, read_request
+from mirror.pull.oci_api.response import NO_SCRIPTS, ContentResponse, ErrorResponse, describe
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from mirror.core.content.listings import Lists
+    from mirror.core.content.source import Source
+    from mirror.core.content.trace import Observer
+    from mirror.core.oci import Descriptor
+    from mirror.pull.oci_api.request import AskedObject
+
+log = logging.getLogger("mirror.registry")
+
+ANSWER_S_MAX: Final = 25.0
+"""All waits before a status line together: containerd 2.3 gives up on an answer after 30 s, others never do."""
+
+JSON: Final = "application/json"
+_READER: Final = READER_HEADER.lower()
+_CONTROLS: Final = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
+
+
+def create_registry(
+    source: Source,
+    observer: Observer,
+    middleware: Sequence[Middleware] = (),
+    *,
+    lists: Lists | None = None,
+    itself: str = "",
+    greet: Callable[[str | None], Awaitable[None]] | None = None,
+    admits: Callable[[Scope], bool] | None = None,
+    blob_wait_s: float = 0.0,
+) -> Starlette:
+    """A read-only registry that answers from `source`, and from `lists` where content is to be discovered.
+
+    A mirror stands for many registries, and each request names one. If the app serves only one, `itself` is its name.
+    `greet` receives the Authorization header of a request for `/v2/`, and raises `RefusedError` if the client must
+    authenticate first.
+
+    Every request passes through `middleware`. `admits` is ignored. The answer for a blob may take `blob_wait_s` longer
+    than `ANSWER_S_MAX`, for clients that cannot fall back.
+    """
+    registry = Registry(source, observer, itself, greet, blob_wait_s)
+    routes = [Route("/v2/", registry.version)]
+    if lists is not None:
+        listing = partial(registry.listing, lists)
+        routes += [Route("/v2/{name:path}/tags/list", listing), Route("/v2/{name:path}/referrers/{subject}", listing)]
+    middleware = [*middleware, Middleware(_Objects, registry)]
+    app = Starlette(routes=routes, exception_handlers={HTTPException: registry.http_error}, middleware=middleware)
+    app.router.redirect_slashes = False  # the specification knows no such redirects, and they repeat the Host header
+    return app
+
+
+class Registry:
+    """The endpoints of the registry."""
+
+    def __init__(
+        self,
+        source: Source,
+        observer: Observer,
+        itself: str,
+        greet: Callable[[str | None], Awaitable[None]] | None,
+        blob_wait_s: float = 0.0,
+    ) -> None:
+        self._blob_wait_s = blob_wait_s
+        self._source = source
+        self._observer = observer
+        self._itself = itself
+        self._crowd = Crowd()
+        self._greet = greet
+
+    async def version(self, http: HttpRequest) -> Response:
+        """`/v2/`: this is a registry. An app that serves many registries requires no credentials here."""
+        if self._greet is not None:
+            try:
+                await self._greet(http.headers.get("authorization"))
+            except RefusedError as refusal:
+                return self._refusal(ResponseRecord(time.monotonic(), http.method), refusal)
+        return Response(b"{}", media_type=JSON, headers={"Docker-Distribution-Api-Version": "registry/2.0"})
+
+    async def object(self, scope: Scope, asked: AskedObject) -> Response:
+        """A manifest by tag or digest, or a blob by digest."""
+        unknown = Code.BLOB_UNKNOWN if asked.kind is Kind.BLOB else Code.MANIFEST_UNKNOWN
+        return await self._answer(scope, unknown, partial(self._object, scope, asked))
+
+    async def listing(self, lists: Lists, http: HttpRequest) -> Response:
+        """The tags of a repository, or what refers to a manifest."""
+        return await self._answer(http.scope, Code.NAME_UNKNOWN, partial(self._listing, lists, http))
+
+    async def http_error(self, http: HttpRequest, error: Exception) -> Response:
+        """What the router refuses, in OCI's words: pushes are unsupported, other paths unknown."""
+        assert isinstance(error, HTTPException)
+        answer = ResponseRecord(time.monotonic(), http.method)
+        if error.status_code == 405 or http.method not in {"GET", "HEAD"}:
+            return self._error(answer, Code.UNSUPPORTED, "this mirror is read-only: GET and HEAD")
+        return self._error(answer, Code.NAME_UNKNOWN, "no such endpoint")
+
+    async def _answer(
+        self,
+        scope: Scope,
+        unknown: Code,
+        respond: Callable[[dict[str, str], ResponseRecord], Coroutine[Any, Any, Response]],
+    ) -> Response:
+        headers = read_headers(scope)
+        answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
+        limit_s = ANSWER_S_MAX + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
+        limit = asyncio.timeout(limit_s)
+        try:
+            with self._crowd.wait(self._itself or read_registry(scope), limit):
+                async with limit:
+                    return await respond(headers, answer)
+        except RequestError as error:
+            return self._error(answer, error.code, str(error))
+        except RefusedError as error:
+            return self._refusal(answer, error)
+        except NotFoundError as error:
+            return self._error(answer, unknown, str(error))
+        except NotYetError as error:
+            return self._error(answer, Code.UNAVAILABLE, str(error), {"Retry-After": "1"})
+        except Exception as error:
+            if isinstance(error, TimeoutError):
+                error = UnavailableError(str(error) or f"no source answered within {limit_s:.0f} s")
+            unexpected = not isinstance(error, SourceError)
+            message = repr(error) if unexpected else str(error)
+            log.warning("no source for %s: %s", scope["path"], message, exc_info=unexpected)
+            return self._error(answer, Code.UNAVAILABLE, message)
+
+    async def _object(
+        self, scope: Scope, asked: AskedObject, headers: dict[str, str], answer: ResponseRecord
+    ) -> Response:
+        request = read_request(asked, scope["query_string"], headers, self._itself, self._observer.noted)
+        answer.request = request
+        if answer.method == "HEAD" or "if-none-match" in headers:
+            descriptor = await self._source.resolve(request)
+            if has_already(headers, descriptor.digest):
+                return self._description(answer, 304, descriptor, None)  # RFC 9110 section 15.4.5
+            if answer.method == "HEAD":
+                return self._description(answer, 200, descriptor, descriptor.size)
+            request = request.by_digest(descriptor.digest)
+        content = await self._source.open(request)
+        positions, size = content.positions, content.descriptor.size
+        if positions is None or positions or not size:
+            return ContentResponse(answer, content, request.range, self._observer)
+        await content.body.aclose()
+        return self._error(
+            answer, Code.RANGE_INVALID, f"the object has {size} bytes", {"Content-Range": f"bytes */{size}"}
+        )
+
+    async def _listing(
+        self, lists: Lists, http: HttpRequest, headers: dict[str, str], answer: ResponseRecord
+    ) -> Response:
+        listing = await lists.list(read_listing(http, headers, self._itself))
+        self._answered(answer, 200)
+        named = [(name, value) for name, value in http.query_params.multi_items() if name == "ns"]
+        return _relayed(200, listing.headers(http.url.path, named).items(), listing.body)
+
+    def _description(self, answer: ResponseRecord, status: int, descriptor: Descriptor, length: int | None) -> Response:
+        answer.described = descriptor.digest
+        self._answered(answer, status)
+        response = Response(status_code=status)
+        response.raw_headers = describe(descriptor, length)
+        return response
+
+    def _refusal(self, answer: ResponseRecord, error: RefusedError) -> Response:
+        self._answered(answer, error.status, str(error))
+        return _relayed(error.status, error.headers, error.body)
+
+    def _error(
+        self, answer: ResponseRecord, code: Code, message: str, headers: dict[str, str] | None = None
+    ) -> Response:
+        message = message.encode(errors="backslashreplace").decode()  # it may quote a registry's invalid UTF-8
+        self._answered(answer, code.status, message)
+        return ErrorResponse(code, message, headers)
+
+    def _answered(self, answer: ResponseRecord, status: int, message: str = "") -> None:
+        """Report a response without content."""
+        answer.status, answer.message, answer.first_byte_s = status, message, time.monotonic() - answer.began_at
+        self._observer.answered(answer)
+
+
+def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Response:
+    """A registry's response, with its headers byte for byte: they were decoded as UTF-8 with surrogate escapes.
+
+    Only control characters are left out, which some servers send and no server may (RFC 9110 section 5.5).
+    """
+    response = Response(body, status)
+    response.raw_headers += NO_SCRIPTS
+    for name, value in headers:
+        raw = _CONTROLS.sub(b"", value.encode(errors="surrogateescape"))
+        response.raw_headers.append((name.lower().encode(), raw))
+    return response
+
+
+class _Objects:
+    """Routes manifests and blobs. Starlette's router would answer a name with a line break with 404, not 400."""
+
+    def __init__(self, app: ASGIApp, registry: Registry) -> None:
+        self._app = app
+        self._registry = registry
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        asked = read_path(scope["path"]) if scope.get("method") in {"GET", "HEAD"} else None
+        if asked is None:
+            await self._app(scope, receive, send)
+        else:
+            response = await self._registry.object(scope, asked)
+            await response(scope, receive, send)

@@ -1,0 +1,203 @@
+"""The response that carries an object: its headers, and its bytes in the best way that the server offers.
+
+After the status line, the only way to report a failure is to stop short. The server then closes the connection with
+FIN, and the runtime resumes at its offset. A reset, or a complete body with wrong bytes, would fail its pull.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from starlette.responses import Response
+
+from mirror.core.content.chunks import FilePiece, SocketPiece, read_piece
+from mirror.core.errors import Code, PieceEndedError, UnavailableError, error_body, without_credentials
+from mirror.core.http_server.asgi_extensions import REASON, SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
+from mirror.core.oci import OCTET_STREAM
+from mirror.p2p.peers.headers import GIVERS_HEADER, HOLDER_HEADER, LINEAGE_HEADER, SOURCE_HEADER, write_names
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping
+
+    from starlette.types import Receive, Scope, Send
+
+    from mirror.core.content.chunks import Piece
+    from mirror.core.content.source import Content
+    from mirror.core.content.trace import Observer, ResponseRecord
+    from mirror.core.oci import ByteRange, Descriptor
+
+log = logging.getLogger("mirror.content_response")
+
+T = TypeVar("T")
+NO_SCRIPTS: Final = (
+    (b"content-security-policy", b"sandbox; default-src 'none'"),
+    (b"x-content-type-options", b"nosniff"),
+)
+"""For responses whose media type a registry chose: the client port is also the origin of the live page and its API."""
+
+
+class ContentResponse(Response):
+    """Streams a content to one client. Pure ASGI: the bytes pass through no other layer."""
+
+    def __init__(self, answer: ResponseRecord, content: Content, asked: ByteRange | None, observer: Observer) -> None:
+        self._answer = answer
+        self._content = content
+        self._observer = observer
+        self._extensions: Mapping[str, Any] = {}
+        self._sent = 0
+        self._disconnect: asyncio.Task[None] | None = None
+        positions = content.positions
+        is_part = _is_part(content, asked)
+        headers = {SOURCE_HEADER: content.origin}
+        if content.holder:
+            headers[HOLDER_HEADER] = write_names([content.holder])
+        if content.origin != "store":
+            headers[LINEAGE_HEADER] = write_names(content.lineage)
+            headers[GIVERS_HEADER] = write_names(content.givers)
+        if is_part and positions is not None:
+            headers["Content-Range"] = f"bytes {positions.start}-{positions.stop - 1}/{content.descriptor.size}"
+        self.status_code = 206 if is_part else 200
+        self.raw_headers = describe(content.descriptor, None if positions is None else len(positions))
+        self.raw_headers += [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the head, then piece by piece at the client's pace. Stop when the client leaves."""
+        content, complete = self._content, False
+        if content.positions is not None:  # the extensions need a Content-Length
+            self._extensions = scope.get("extensions", {})
+        self.begin(self._progress)
+        try:
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+            async with aclosing(content.body.pieces()) as pieces:
+                while (piece := await self._next(pieces)) is not None:
+                    if isinstance(piece, FilePiece | SocketPiece) and _message_type(piece) in self._extensions:
+                        await self._send_zero_copy(piece, send)
+                    else:
+                        await self._send_copy(piece, receive, send)
+            await send({"type": "http.response.body", "body": b"", "more_body": False})
+            complete = True
+        except (ClientGoneError, PieceEndedError):
+            pass
+        except UnavailableError as error:
+            log.warning("%s broke off after %d bytes: %s", content.descriptor.digest, self._sent, error)
+        finally:
+            self._extensions = {}  # from now on they describe the connection's next response
+            if self._disconnect is not None:
+                self._disconnect.cancel()
+            await content.body.aclose()
+            self.end(0.0, complete=complete)
+
+    def begin(self, progress: Callable[[], int]) -> None:
+        """Report that the status line is about to be sent. `progress` returns the bytes sent so far."""
+        answer = self._answer
+        answer.status, answer.content, answer.progress = self.status_code, self._content, progress
+        answer.first_byte_s = time.monotonic() - answer.began_at
+        self._observer.answered(answer)
+
+    def end(self, source_s: float, *, complete: bool) -> None:
+        """Report the end of the response. `source_s` is added to the time spent waiting for the source."""
+        answer = self._answer
+        answer.complete = complete
+        answer.source_s += source_s
+        answer.duration_s = time.monotonic() - answer.began_at
+        sent = answer.progress()
+        answer.progress = lambda: sent  # a reference cycle would keep the content until the next collection
+        self._observer.ended(answer)
+
+    def _progress(self) -> int:
+        moving: int = self._extensions[SPLICE]["moved"]() if SPLICE in self._extensions else 0
+        return self._sent + moving
+
+    async def _next(self, items: AsyncIterator[T]) -> T | None:
+        """The next piece or chunk. The wait for it is charged to the source."""
+        began_at = time.monotonic()
+        item = await anext(items, None)
+        if item is not None:
+            self._answer.source_s += time.monotonic() - began_at
+        return item
+
+    async def _send_zero_copy(self, piece: FilePiece | SocketPiece, send: Send) -> None:
+        message = {"type": _message_type(piece), "count": piece.length, "more_body": True}
+        if isinstance(piece, FilePiece):
+            message |= {"file": piece.descriptor, "offset": piece.start, "is_kept": piece.is_kept}
+        else:
+            message |= {"socket": piece.socket, "silence_s": piece.silence_s}
+        try:
+            await send(message)
+            piece.sent = piece.length
+        except EndedEarlyError as error:
+            piece.sent, piece.failure = error.sent, str(error)
+        except ClientGoneError as error:
+            piece.sent = error.sent
+            raise
+        finally:
+            self._sent += piece.sent
+            if SPLICE in self._extensions:
+                self._answer.source_s += self._extensions[SPLICE]["source_s"]()
+
+    async def _send_copy(self, piece: Piece, receive: Receive, send: Send) -> None:
+        """ASGI's plain `send` does not report that the client left, so from the second chunk on a task listens."""
+        async with aclosing(read_piece(piece)) as chunks:
+            while (chunk := await self._next(chunks)) is not None:
+                if self._sent and self._disconnect is None:
+                    self._disconnect = asyncio.create_task(_disconnected(receive))
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+                if self._disconnect is not None and self._disconnect.done():
+                    raise ClientGoneError("the client closed the connection", 0)
+                self._sent += len(chunk)
+
+
+class ErrorResponse(Response):
+    """An error in OCI's format. A 503 also has its cause in the status line, which is all that a runtime prints."""
+
+    media_type = "application/json"
+
+    def __init__(self, code: Code, message: str, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(error_body(code, message), code.status, headers)
+        self._reason = {REASON: without_credentials(message)} if code is Code.UNAVAILABLE else {}
+
+    async def __call__(self, _scope: Scope, _receive: Receive, send: Send) -> None:
+        """Send the head and the body."""
+        head = {"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers}
+        await send(head | self._reason)
+        await send({"type": "http.response.body", "body": self.body})
+
+
+def _message_type(piece: FilePiece | SocketPiece) -> str:
+    return ZERO_COPY_SEND if isinstance(piece, FilePiece) else SPLICE
+
+
+async def _disconnected(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass
+
+
+def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, bytes]]:
+    """The headers that describe an object. `length` is that of the body, or None if it is unknown."""
+    digest = str(descriptor.digest).encode()
+    headers = [
+        (b"content-type", descriptor.media_type.encode("latin-1")),
+        (b"docker-content-digest", digest),
+        (b"etag", b'"%b"' % digest),
+        (b"accept-ranges", b"bytes"),
+    ]
+    if descriptor.media_type != OCTET_STREAM:
+        headers += NO_SCRIPTS
+    if length is not None:
+        headers.append((b"content-length", b"%d" % length))
+    return headers
+
+
+def _is_part(content: Content, asked: ByteRange | None) -> bool:
+    """Whether the response is the requested range (206), which may be the whole object.
+
+    To `bytes=0-` a whole object with a 200 would be right too, but then containerd asks for no parts in parallel.
+    """
+    size = content.descriptor.size
+    if content.partial or asked is None or not size:
+        return content.partial
+    return content.positions == asked.resolve(size)

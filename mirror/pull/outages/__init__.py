@@ -1,0 +1,4 @@
+"""Decides whether a registry is down, in which case a tag may resolve to its last known image.
+
+Read `verdict.py` first.
+"""

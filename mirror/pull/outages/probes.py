@@ -1,0 +1,147 @@
+"""Finds out whether this node's runtime reaches a registry, by having it pull a tag that does not exist.
+
+The pull fails, and its error tells whether the registry answered. The runtime asks its mirror first, so the agent has
+to answer in a way that does not hide the registry's error:
+
+| runtime | reports | the agent answers |
+|---|---|---|
+| containerd 1.6 | the first error that is not a 404 | 404, or 307 if another mirror refuses |
+| Docker's classic image store | the last error | 404 |
+| later containerd, Docker's containerd store | a status, else a 404, else the first error | 307 to the registry |
+
+After the redirect fails, the runtime still tries the registry with its own settings.
+
+Source: containerd's core/remotes/docker/resolver.go (`Resolve`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from starlette.responses import Response
+
+from mirror.core.errors import Code, UnavailableError, error_body, without_credentials
+from mirror.core.oci import Tag
+from mirror.pull.outages.verdict import Result
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from mirror.core.oci import Repository
+
+log = logging.getLogger("mirror.outages")
+
+PREFIX: Final = "skvaller-reach-"
+PULL_S_MAX: Final = 10.0
+"""After this the pull is cancelled. Pulls wait less for it, but a late answer still helps the next one."""
+
+_REFUSALS: Final = frozenset({401, 403, 404})
+_ANSWERED: Final = re.compile(
+    r": not found|manifest unknown|\b40[013-5] [A-Z]|access denied|unauthorized|(?<!permission )denied:"
+    r"|authorization failed|authentication required|no basic auth credentials"
+)
+_WEB_PAGE: Final = re.compile(r"media type|text/html")
+_LISTENING: Final = re.compile(r"x509: (?!certificate has expired)|HTTP response to HTTPS client")
+
+
+class PullFailure(NamedTuple):
+    """A runtime's error, and the HTTP `status` that its API reports with it, if any."""
+
+    message: str
+    status: int = 0
+
+
+class Runtime(Protocol):
+    """This node's container runtime (`mirror.config.runtimes.probe_pulls`). Raises `UnavailableError` if it cannot
+    pull.
+    """
+
+    async def needs_redirect(self) -> bool:
+        """Whether a mirror's 404 hides the registry's error."""
+        ...
+
+    async def pull_error(self, image: str) -> PullFailure | None:
+        """Pull an image without credentials; the runtime's error, or None if the pull worked."""
+        ...
+
+
+@dataclass(slots=True)
+class Probe:
+    """One pull. `has_begun` once it has arrived at the agent, which answers with the `redirect` if there is one.
+
+    `mirror_status` is what another mirror of the registry has just refused the agent with. A runtime that
+    `prefers_status` reports that in place of its failure at the registry.
+    """
+
+    repository: Repository
+    tag: Tag = field(default_factory=lambda: Tag(PREFIX + secrets.token_hex(8)))
+    redirect: str | None = None
+    has_begun: bool = False
+    mirror_status: int = 0
+    prefers_status: bool = False
+
+
+class Probes:
+    """Runs probes on a `runtime`, if there is one to ask."""
+
+    def __init__(self, runtime: Runtime | None) -> None:
+        self._runtime = runtime
+        self._running: dict[str, Probe] = {}
+
+    async def ask(self, probe: Probe, url: str) -> Result:
+        """Have the runtime pull the probe's tag, whose `url` is at the registry."""
+        if self._runtime is None:
+            return Result.UNKNOWN
+        self._running[probe.tag.name] = probe
+        try:
+            async with asyncio.timeout(PULL_S_MAX):
+                probe.prefers_status = await self._runtime.needs_redirect()
+                probe.redirect = url if probe.prefers_status or probe.mirror_status not in {0, 404} else None
+                error = await self._runtime.pull_error(f"{probe.repository}:{probe.tag}")
+        except UnavailableError:
+            return Result.UNKNOWN
+        except TimeoutError:
+            return Result.FAILED
+        finally:
+            del self._running[probe.tag.name]
+        result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
+        if error and result is Result.FAILED:
+            log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
+        # A runtime that does not use the mirror is not the client that waits for the result.
+        return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
+
+    def in_front_of(self, app: ASGIApp) -> ASGIApp:
+        """Middleware for the client ports that answers the requests of probes. They are neither logged nor counted."""
+
+        async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+            _, is_probe, suffix = scope.get("path", "").rpartition(f"/manifests/{PREFIX}")
+            await (self._response(PREFIX + suffix, scope) if is_probe else app)(scope, receive, send)
+
+        return answer
+
+    def _response(self, tag: str, scope: Scope) -> Response:
+        if probe := self._running.get(tag):
+            probe.has_begun = True
+            if b"ns=" not in scope["query_string"]:  # Docker's classic store
+                probe.redirect, probe.prefers_status = None, False
+            if probe.redirect:
+                return Response(status_code=307, headers={"Location": probe.redirect})
+        body = error_body(Code.MANIFEST_UNKNOWN, "this tag only tests whether the runtime reaches the registry")
+        return Response(body, Code.MANIFEST_UNKNOWN.status, media_type="application/json")
+
+
+def read_error(error: PullFailure | None, *, redirected: bool) -> Result:
+    """What a runtime's error says about the registry. An unknown text counts as a failure to reach it.
+
+    The words matter only where the status says nothing: the CRI reports none but 404, and Docker often reports 500.
+    """
+    if error is None:
+        return Result.ANSWERED
+    if (error.status in _REFUSALS or _ANSWERED.search(error.message)) and not _WEB_PAGE.search(error.message):
+        return Result.ANSWERED
+    return Result.LISTENING if redirected and _LISTENING.search(error.message) else Result.FAILED

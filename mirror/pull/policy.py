@@ -1,0 +1,199 @@
+"""The operator's rules for each registry: what is mirrored, how tags are resolved, and which clients are authorized.
+
+Rules depend on names only, so this module has no I/O and no state. `mirror.pull.admission` applies them first.
+
+**Patterns.** `*` matches any text, including slashes, and `?` matches one character. An image pattern is `<repository>`
+or `<repository>:<tag>`: `team/*`, `*:latest`, `library/nginx:1.*`. Registry names can be patterns too.
+
+**Which table applies.** One table applies to each registry, and `mirror.p2p.cluster.protection` picks it. Missing keys
+come from the table `*`, and then from the defaults. A loopback name means another registry on each machine, so it is
+mirrored only if a table other than `*` matches it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum
+from fnmatch import fnmatchcase
+from functools import lru_cache, partial
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.protection import Protection, find_rule
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mirror.core.oci import Reference, Repository, Tag
+
+TAG_TTL_S: Final = 300.0
+TAG_MOMENT_S: Final = 1.0
+"""With `tags = "upstream"`, nodes that ask within this time share one answer. More hides a push for as long. Less makes
+more nodes of a rollout ask the registry."""
+
+
+class Tags(Enum):
+    """Who resolves a tag."""
+
+    UPSTREAM = "upstream"
+    """The registry, on every pull. During an outage, the agent serves the last known image."""
+    CLUSTER = "cluster"
+    """The cluster, if a node asked the registry less than a TTL ago. Otherwise as with `upstream`."""
+    NEVER = "never"
+    """The runtime asks the registry itself. Only digests are mirrored."""
+
+
+class Authorize(Enum):
+    """Which clients get the images that nodes hold."""
+
+    OPEN = "open"
+    """All clients, by digest. Also by tag, while the tag is cached or the registry is down."""
+    UPSTREAM = "upstream"
+    """Clients that the registry authorizes, under the image's own repository only (`mirror.pull.authorization`)."""
+
+
+class Unreachable(Enum):
+    """Which clients are served during an outage of a protected registry."""
+
+    CLOSED = "closed"
+    """Clients that were authorized recently. For all others, the runtime tries the registry itself."""
+    OPEN = "open"
+    """All clients."""
+
+
+class Deleted(Enum):
+    """What happens when the registry answers 404 for a tag whose image nodes still hold."""
+
+    FAIL = "fail"
+    """The pull fails."""
+    KEEP = "keep"
+    """The agent serves the last known image, unless the registry is protected or hides the repository."""
+
+
+class Refused(Enum):
+    """What happens when the registry answers 401 or 403 for a tag whose image nodes hold."""
+
+    FAIL = "fail"
+    """The pull fails."""
+    KEEP = "keep"
+    """The agent serves the last known image, unless the registry is protected."""
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryPolicy:
+    """The rules for one registry; see `mirror.config.settings.registry_table` for what each key means."""
+
+    mirror: bool = True
+    include: tuple[str, ...] = ("*",)
+    exclude: tuple[str, ...] = ()
+    tags: Tags = Tags.UPSTREAM
+    tag_rules: tuple[tuple[str, Tags], ...] = ()
+    tag_ttl_s: float = TAG_TTL_S
+    authorize: Authorize = Authorize.OPEN
+    unreachable: Unreachable = Unreachable.CLOSED
+    deleted: Deleted = Deleted.FAIL
+    refused: Refused = Refused.FAIL
+
+    def mirrors(self, name: str, reference: Reference | None) -> bool:
+        """Whether an object of a repository is mirrored; None stands for the repository's lists.
+
+        A pattern with a tag includes all digests of its repositories and excludes none.
+        """
+        if self.include == ("*",) and not self.exclude:
+            return self.mirror
+        tag = None if reference is None or isinstance(reference, Digest) else reference
+        included = any(_covers(pattern, name, tag, whole=False) for pattern in self.include)
+        return self.mirror and included and not any(_covers(each, name, tag, whole=True) for each in self.exclude)
+
+    def tag_rule(self, name: str, tag: Tag) -> Tags:
+        """Who resolves a tag: the first rule whose pattern matches applies, and otherwise `tags`."""
+        for pattern, rule in self.tag_rules:
+            if _covers(pattern, name, tag, whole=True):
+                return rule
+        return self.tags
+
+    def tag_age_max_s(self, name: str, tag: Tag) -> float:
+        """How old the registry's answer to another node may be."""
+        return self.tag_ttl_s if self.tag_rule(name, tag) is Tags.CLUSTER else TAG_MOMENT_S
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The rules for all registries, by name or pattern, in the order of the file. Each includes the keys of `*`.
+
+    `mirroring` off is the kill switch: nothing is mirrored.
+    """
+
+    registries: Mapping[str, RegistryPolicy] = field(default_factory=dict)
+    mirroring: bool = True
+    others: Protection = Protection()
+    """What other members protect."""
+    own: Protection = field(init=False)
+    """What the rules here protect."""
+    protection: Protection = field(init=False)
+    """Both together: the content of these registries is served only to clients that the registry authorizes."""
+
+    _of: Callable[[str], RegistryPolicy] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_of", lru_cache(REGISTRIES_MAX)(partial(_rules_of, self.registries)))
+        rules = ((name, each.authorize is Authorize.UPSTREAM) for name, each in self.registries.items())
+        object.__setattr__(self, "own", Protection.of(rules))
+        object.__setattr__(self, "protection", self.own | self.others)
+
+    def of(self, registry: str) -> RegistryPolicy:
+        """The rules of one registry."""
+        return self._of(registry)
+
+    def mirrors(self, repository: Repository, reference: Reference | None) -> bool:
+        """Whether an object or a list of a repository is mirrored."""
+        return self.mirroring and self.of(repository.registry).mirrors(repository.name, reference)
+
+    def is_protected(self, registry: str) -> bool:
+        """Whether the registry has to authorize each client."""
+        return self.protection.covers(registry)
+
+    def may_be_protected(self, host: str) -> bool:
+        """Whether a protected registry may be on this host. containerd records an image's host without the port."""
+        return self.protection.may_cover(host)
+
+    @property
+    def protects(self) -> bool:
+        """Whether any registry is protected. Only then does an object's provenance matter."""
+        return bool(self.protection)
+
+    def opens_unasked(self, registry: str) -> bool:
+        """Whether all clients are served during an outage of a protected registry."""
+        rules = self.of(registry)
+        return rules.authorize is Authorize.UPSTREAM and rules.unreachable is Unreachable.OPEN
+
+
+_DEFAULT: Final = RegistryPolicy()
+REGISTRIES_MAX: Final = 64
+"""The rules of this many registries are cached, because every request needs them."""
+_NOT_MIRRORED: Final = RegistryPolicy(mirror=False)
+
+
+def is_loopback(registry: str) -> bool:
+    """Whether a registry's name means the machine that uses it (RFC 6761 section 6.3), at any port."""
+    host = registry[1:].partition("]")[0] if registry.startswith("[") else registry.partition(":")[0]
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return f".{host}".removesuffix(".").endswith(".localhost")
+    address = getattr(address, "ipv4_mapped", None) or address
+    return address.is_loopback or address.is_unspecified
+
+
+def _rules_of(registries: Mapping[str, RegistryPolicy], registry: str) -> RegistryPolicy:
+    rule = find_rule(registry, registries)
+    return _NOT_MIRRORED if rule in {"", "*"} and is_loopback(registry) else registries.get(rule, _DEFAULT)
+
+
+def _covers(pattern: str, name: str, tag: Tag | None, *, whole: bool) -> bool:
+    """Whether a pattern matches. Without a tag, a pattern that has one matches unless the `whole` must match."""
+    repositories, colon, tags = pattern.partition(":")
+    if repositories != "*" and not fnmatchcase(name, repositories):
+        return False
+    return not colon or (not whole if tag is None else fnmatchcase(tag.name, tags))

@@ -1,0 +1,116 @@
+"""Serves a stored object only under the names that it came from, once any registry is protected.
+
+A client chooses the registry in its request, and could name one that authorizes everything. So the agent compares the
+request with the object's origins (`Store.origins`):
+
+- Under a protected registry's name, the object must have come from that same repository.
+- Under any other name, it must have come from some open registry.
+
+A registry is protected if this node's policy says so (`mirror.pull.policy`), or that of the member that asks.
+
+A layout store records only the names that it got the bytes from. containerd records a registry for every object that a
+pulled image lists, even if it already had the bytes, so an attacker's image can add an origin to a private layer. An
+object that containerd has from a protected registry is therefore served under no other registry's name. containerd also
+omits ports, so a recorded host means the port that a rule names (`Protection.registry_at`).
+
+A refused object counts as not stored, and comes from another node or the registry. The check applies to the client and
+the peer listener, and costs one call to the runtime for each object.
+
+An object in flight is shared within one registry, and only with clients that the registry authorized for that object
+(`mirror.pull.authorization`).
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+from mirror.compat import released
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Repository
+from mirror.p2p.cluster.protection import Protection
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mirror.core.content.source import Content, Request
+    from mirror.core.oci import Descriptor
+    from mirror.pull.policy import Policy
+    from mirror.stores import Store
+
+OBJECTS_MAX: Final = 16384
+"""Objects whose origins are remembered. They are asked for again when what is remembered does not suffice."""
+
+
+class Provenance:
+    """A store in front of which it is asked whose an object is."""
+
+    def __init__(self, store: Store, policy: Callable[[], Policy]) -> None:
+        self._store = store
+        self._policy = policy
+        self._origins: OrderedDict[Digest, frozenset[Repository]] = OrderedDict()
+
+    @property
+    def keeps(self) -> bool:
+        """As the store does."""
+        return self._store.keeps
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the store does."""
+        descriptor = await self._store.resolve(request)
+        await self._check(request, descriptor.digest)
+        return descriptor
+
+    async def open(self, request: Request) -> Content:
+        """As the store does."""
+        content = await self._store.open(request)
+        try:
+            await self._check(request, content.descriptor.digest)
+        except BaseException:
+            await content.body.aclose()
+            raise
+        return content
+
+    at_hand = released.Method("cached_objects.provenance_at_hand")
+
+    async def referring(self, repository: Repository, subject: Digest) -> Mapping[Digest, bytes]:
+        """The manifests in the store that refer to another one, and belong to the repository."""
+        protection = self._policy().protection
+        provenance = {}
+        for digest, data in (await self._store.referring(subject)).items():
+            origins = self._meant(protection, await self._store.origins(digest))
+            if repository in origins and (not protection or self._may(protection, repository, origins)):
+                provenance[digest] = data
+        return provenance
+
+    async def _check(self, request: Request, digest: Digest) -> None:
+        """Raises `NotFoundError`, and `UnavailableError` when the store cannot say whose an object is."""
+        repository = request.repository
+        protection = self._kept_to(request)
+        if not protection or self._may(protection, repository, self._origins.get(digest, frozenset())):
+            return
+        origins = self._origins[digest] = await self._store.origins(digest)
+        self._origins.move_to_end(digest)
+        if len(self._origins) > OBJECTS_MAX:
+            self._origins.popitem(last=False)
+        if not self._may(protection, repository, origins):
+            raise NotFoundError(f"{digest} is not stored here under {repository}")
+
+    def _kept_to(self, request: Request) -> Protection:
+        """What this node protects, and the member that asks."""
+        own = self._policy().protection
+        return own | Protection.parse(request.protection) if request.protection else own
+
+    def _may(self, protection: Protection, repository: Repository, origins: frozenset[Repository]) -> bool:
+        origins = self._meant(protection, origins)
+        known = {origin.registry for origin in origins}
+        protected = {registry for registry in known if protection.may_cover(registry)}
+        if protection.covers(repository.registry):
+            return repository in origins and (self._store.keeps or protected <= {repository.registry})
+        return known > protected and (self._store.keeps or not protected)
+
+    def _meant(self, protection: Protection, origins: frozenset[Repository]) -> frozenset[Repository]:
+        """The repositories that the store's notes stand for."""
+        if self._store.keeps:
+            return origins
+        return frozenset(Repository(protection.registry_at(each.registry), each.name) for each in origins)

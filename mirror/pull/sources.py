@@ -1,0 +1,246 @@
+"""The life of a pull: which source serves an object. Tags are resolved before, so every request is by digest.
+
+An object comes from this node's store if that has it. Otherwise the first row that applies is taken:
+
+| when | from | how |
+|---|---|---|
+| it was delivered before, and not committed | a complete holder, or the registry | a transfer, hashed |
+| `verify = "always"` | the herd | a transfer, hashed |
+| the store keeps it, or few nodes of the zone have it | the herd | a transfer that other nodes may follow |
+| it is small enough to be verified first | a complete holder, or the herd | a transfer, hashed |
+| most nodes have it | a complete holder | a relay, without a copy on this node |
+
+When a source breaks off, the same response continues from another one (`mirror.core.content.resuming`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.compat import released
+from mirror.core.content.empty_config import find_empty_config
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import FirstOf, ObservedBody
+from mirror.core.content.trace import What
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
+from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.oci import Kind
+from mirror.p2p.coordination import Unshared
+from mirror.p2p.coordination.read_ahead import ReadAhead
+from mirror.p2p.transfers.single_flight import Shared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from typing import Any
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Digest
+    from mirror.p2p.coordination import Herd
+    from mirror.p2p.coordination.layer_order import InStep
+    from mirror.p2p.peers.quarantine import Quarantine
+    from mirror.p2p.transfers.single_flight import Transfers
+    from mirror.stores import Holdings
+
+UNREADABLE_S: Final = 60.0
+"""How long the store is not asked for an object whose file could not be read. A higher value avoids a bad disk for
+longer, and a lower one returns sooner to a disk that was only slow."""
+UNREADABLE_MAX: Final = 1024
+
+log = logging.getLogger("mirror.pull")
+
+
+class Pull:
+    """A `Source` made of others: the `store`, then `peers`, the `herd` and `upstream`.
+
+    `verify_all` also hashes the blobs that the runtime verifies. For a blob in doubt, `relayed` asks its relays for its
+    origins, and `audit` starts to verify them. `holds`, `check` and `in_step` are those of `ReadAhead`.
+    """
+
+    def __init__(
+        self,
+        store: Holdings,
+        peers: Source,
+        upstream: Source,
+        herd: Herd,
+        *,
+        transfers: Transfers,
+        quarantine: Quarantine | None = None,
+        suspicion: Quarantine | None = None,  # the former name of `quarantine`
+        relayed: Callable[[str, Digest, set[str]], Coroutine[Any, Any, tuple[set[str], bool]]],
+        verify_all: bool = False,
+        expect: object = None,  # ignored; earlier releases pass it
+        holds: Callable[[Digest], bool] = lambda _digest: True,
+        check: Callable[[Request], Coroutine[Any, Any, None]] | None = None,
+        in_step: InStep | None = None,
+        audit: Callable[[Request], None] = lambda _request: None,
+    ) -> None:
+        quarantine = quarantine or suspicion
+        assert quarantine is not None, "a quarantine is required"
+        self._store = store
+        self._peers = peers
+        self._upstream = upstream
+        self._herd = herd
+        self._alone = Unshared(herd)
+        self._shared = Shared(transfers, herd, self._alone)
+        self._store_fallback = _StoreFallback(self._alone)
+        self._transfers = transfers
+        self._quarantine = quarantine
+        self._relayed_by = relayed
+        self._audit = audit
+        self._asking: dict[Digest, asyncio.Task[tuple[set[str], bool]]] = {}
+        self._verify_all = verify_all
+        self._ahead = ReadAhead(
+            transfers,
+            self._transfer,
+            is_shared=self._is_shared,
+            holds=holds,
+            check=check,
+            in_step=None if verify_all else in_step,
+        )
+
+    async def aclose(self) -> None:
+        """Stop reading ahead."""
+        await self._ahead.aclose()
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object. A manifest that no node has is fetched at once, because the client asks for it next."""
+        if request.kind is not Kind.MANIFEST:
+            known = find_empty_config(request)
+            sources = FirstOf([self._store, self._peers, self._upstream])
+            return known.descriptor if known else await sources.resolve(request)
+        try:
+            return await FirstOf([self._store, self._peers]).resolve(request)
+        except (NotFoundError, UnavailableError):
+            content = await self._shared.open(request.in_part(None))
+            await content.body.aclose()
+            return content.descriptor
+
+    async def open(self, request: Request) -> Content:
+        """Open an object by the module's table."""
+        if (stored := find_empty_config(request) or await self._stored(request)) is not None:
+            return stored
+        request = self._ahead.sizes.expected(request)
+        self._ahead.asked(request)
+        # Clients such as podman keep their images elsewhere, so this node's store never shows their commits.
+        is_seen = not request.all_or_nothing
+        from_start = request.range is None or request.range.first == 0
+        doubted = is_seen and self._quarantine.doubted(request.digest, from_start=from_start)
+        if doubted or self._quarantine.blames_upstream(request.digest):
+            request = replace(request, past_mirrors=True)  # they may still have the wrong bytes
+        if doubted:
+            await self._ask_relays(request)
+            self._audit(request)
+            complete = FirstOf([self._peers, self._upstream])  # another node's transfer may have the same wrong bytes
+            content = await self._transfers.open(request, complete, complete, verify=True)
+        elif self._verify_all:
+            content = await self._transfers.open(request, self._herd, self._alone, verify=True)
+        elif self._is_shared(request) or hashed_on_its_way(request, request.size):
+            content = resuming(self._alone, request, await self._transfer(request))
+        else:
+            relayed = await self._transfers.join(request) or await FirstOf([self._peers, self._shared]).open(request)
+            content = resuming(self._alone, request, relayed)
+        size = content.descriptor.size
+        if is_seen and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
+            content.body = _Delivery(content, self._quarantine, verified=doubted or self._verify_all)
+        return await self._ahead.sizes.learn(request, content)
+
+    def named(self, request: Request) -> None:
+        """Accept a hint from programs written for earlier releases. A manifest is fetched when it is requested."""
+
+    at_hand = released.Method("cached_objects.pull_at_hand")
+
+    def _is_shared(self, request: Request) -> bool:
+        return self._store.keeps or self._herd.is_crowded(request)
+
+    async def _transfer(self, request: Request) -> Content:
+        if self._is_shared(request):
+            return await self._shared.open(request)
+        holder, alone = FirstOf([self._peers, self._herd]), FirstOf([self._peers, self._alone])
+        return await self._transfers.open(request, holder, alone, verify=False)
+
+    async def _stored(self, request: Request) -> Content | None:
+        if self._store_fallback.lacks(request.digest):
+            request.trace.note(What.UNAVAILABLE, "store")
+            return None
+        try:
+            return resuming(self._store_fallback, request, await self._store.open(request))
+        except NotFoundError:
+            request.trace.note(What.ABSENT, "store")
+        except SourceError as error:
+            request.trace.note(What.UNAVAILABLE, "store")
+            log.warning("the store cannot serve %s: %s", request.digest, error)
+        return None
+
+    async def _ask_relays(self, request: Request) -> None:
+        """Ask the relays of a blob in doubt for its origins. This happens once, and all requests wait for it."""
+        digest, registry = request.digest, request.repository.registry
+        while True:
+            asking = self._asking.get(digest)
+            if asking is None and (relays := self._quarantine.to_ask(digest)):
+                asking = self._asking[digest] = asyncio.create_task(self._relayed_by(registry, digest, relays))
+                asking.add_done_callback(partial(self._record_origins, digest))
+            if asking is None:
+                return
+            await asyncio.wait([asking])
+
+    def _record_origins(self, digest: Digest, asking: asyncio.Task[tuple[set[str], bool]]) -> None:
+        del self._asking[digest]
+        if not asking.cancelled():
+            origins, _all_answered = asking.result()
+            self._quarantine.told(digest, origins)
+
+
+class _StoreFallback:
+    """The source that continues when a file of the store cannot be read. It remembers those files."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._unreadable: OrderedDict[Digest, float] = OrderedDict()
+
+    def lacks(self, digest: Digest) -> bool:
+        """Whether the store's file of an object was unreadable a moment ago."""
+        until = self._unreadable.get(digest)
+        return until is not None and until > asyncio.get_running_loop().time()
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """As the source does."""
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """As the source does, for the rest of an object."""
+        self._unreadable[request.digest] = asyncio.get_running_loop().time() + UNREADABLE_S
+        self._unreadable.move_to_end(request.digest)
+        if len(self._unreadable) > UNREADABLE_MAX:
+            self._unreadable.popitem(last=False)
+        return await self._source.open(request)
+
+
+class _Delivery(ObservedBody):
+    """The body of a large blob. It reports to the quarantine what the runtime received, and from which origins."""
+
+    def __init__(self, content: Content, quarantine: Quarantine, *, verified: bool) -> None:
+        super().__init__(content.body)
+        self._content = content
+        self._quarantine = quarantine
+        self._verified = verified
+        self._open = True
+        quarantine.gives(content.descriptor.digest, (content.givers, content.relays), partial=content.partial)
+
+    async def aclose(self) -> None:
+        """Release the source."""
+        content = self._content
+        if self._open and self.taken and content.positions:
+            self._quarantine.gave(
+                content.descriptor.digest,
+                (content.givers, content.relays),
+                to_end=content.positions.start + self.taken == content.descriptor.size,
+                verified=self._verified,
+                partial=content.partial,
+            )
+        self._open = False
+        await super().aclose()

@@ -1,5 +1,0 @@
-"""Code that only programs written against an earlier release use. The agent never imports it.
-
-`mirror.released` maps the former import paths to these modules. A module here is either an adapter that offers an old
-signature on today's code, or a class without a successor, moved unchanged.
-"""

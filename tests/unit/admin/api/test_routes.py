@@ -1,0 +1,26 @@
+"""What the agent's API says to a question that it does not know."""
+
+from __future__ import annotations
+
+import re
+
+import aiohttp
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+
+from mirror.admin.api.routes import PREFIX, create_local_api
+from tests.serving import serving
+
+
+async def test_an_unknown_question_is_answered_with_the_names_of_the_others_as_programs_read_them() -> None:
+    async def answer(_: Request) -> Response:
+        return Response()
+
+    app = Starlette()
+    app.mount(PREFIX, create_local_api({"status": answer, "find": answer}))
+    async with serving(app) as url, aiohttp.ClientSession() as session, session.get(f"{url}{PREFIX}/stats") as response:
+        assert response.status == 404
+        found = re.search(r"there is (.*?), by GET", await response.text())
+    assert found
+    assert found[1].split(", ") == ["find", "status"]

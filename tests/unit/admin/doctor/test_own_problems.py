@@ -1,0 +1,70 @@
+"""What an agent finds wrong with itself, without asking anybody."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+
+from mirror.admin.doctor.findings import Level
+from mirror.admin.doctor.own_problems import OwnProblems, find
+from tests.unit.admin.doctor.test_doctor import agent
+
+ALONE = "10.0.0.2:29993 does not answer"
+
+
+def told(refused: tuple[str, ...] = (), **changes: Any) -> list[str]:
+    return [each.what for each in find({"alone": "", **agent(**changes)}, refused) if each.level > Level.OK]
+
+
+def registry(state: str) -> dict[str, Any]:
+    return {"registry_states": {"r.test": {"state": state, "since": 86400, "reason": "an error"}}}
+
+
+def test_an_agent_that_is_well_has_no_problems() -> None:
+    assert told() == told(**registry("up")) == []
+
+
+def test_an_agent_that_is_joining_is_not_blamed_yet() -> None:
+    assert told(members=[]) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "what"),
+    [
+        ({"mirroring": {"here": False, "everywhere": True}}, "kill switch of this agent"),
+        ({"mirroring": {"here": True, "everywhere": False}}, "kill switch of all agents"),
+        ({"store_answers": False}, "cannot speak to containerd"),
+        ({"members": [], "seeds": []}, "has no seeds"),
+        ({"members": [], "alone": ALONE}, ALONE),
+        ({"refused_by_peers": 3}, "refused 3 requests"),
+        ({"settings": {"refused": "line 2"}}, "settings file is refused: line 2"),
+        ({"unseen_images": ["reg.example/a:1"]}, "content directory: reg.example/a:1"),
+        (registry("down"), "r.test has been down since 1970-01-02 00:00 UTC: an error."),
+        (registry("rate_limited"), "r.test has been rate limited since"),
+        ({"conflicts": 1}, "has the name a too"),
+        ({"refused": ("10.0.0.9 does not show the secret",)}, "10.0.0.9"),
+    ],
+)
+def test_what_is_wrong_is_named_with_what_to_do(changes: dict[str, Any], what: str) -> None:
+    [found] = told(**changes)
+    assert what in found
+
+
+def test_the_worst_comes_first_and_an_answer_is_kept_for_a_moment() -> None:
+    asked: list[int] = []
+
+    def describe() -> dict[str, Any]:
+        asked.append(1)
+        return agent(alone="", members=[], seeds=[], store_answers=False)
+
+    problems = OwnProblems(describe, lambda: (), started_at=-math.inf)
+    assert [each["level"] for each in problems.look()] == ["problem", "warning"]
+    assert problems.look()[0]["remedy"]
+    assert len(asked) == 1
+
+
+def test_a_store_that_is_asked_for_the_first_time_is_no_problem() -> None:
+    problems = OwnProblems(lambda: agent(alone="", store_answers=False), lambda: (), started_at=math.inf)
+    assert problems.look() == []

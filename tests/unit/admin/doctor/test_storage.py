@@ -1,0 +1,72 @@
+"""A full disk, pushed images in danger and a registry that only the runtime reaches each give one finding."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from mirror.admin.api.disks import answer_disks
+from mirror.admin.doctor import Level, diagnose
+from mirror.config.settings.settings import Settings
+from mirror.core.disk import Disk, DiskGuard, Space
+from tests.unit.admin.doctor.test_doctor import WELL, agent
+
+IMAGE = {"name": "skvaller.internal/app:v1", "holders": ["a"], "copies_wanted": 3, "declined": {}}
+
+
+def complaints(**changes) -> list[tuple[Level, str]]:
+    findings = diagnose(replace(WELL, **changes))
+    return [(each.level, f"{each.what} {each.remedy}") for each in findings if each.level is not Level.OK]
+
+
+@pytest.mark.parametrize(
+    ("pushed", "level", "words"),
+    [
+        ({"problem": "push_dir is read-only"}, Level.WARNING, "push_dir is read-only"),
+        ({"draining": True}, Level.HINT, "--undo"),
+        ({"drained": ["b"]}, Level.HINT, "are drained: b"),
+        ({"keepers": 0}, Level.WARNING, "push_nodes"),
+        ({"images": [IMAGE], "used_percent": {"a": 80, "no-holder": 100}}, Level.WARNING, "used up on a (80 %)."),
+        ({"images": [IMAGE] * 4, "images_max": 5}, Level.WARNING, "4 of at most 5"),
+        ({"images": [IMAGE | {"declined": {"b": "it is full"}}]}, Level.WARNING, "b declines a copy: it is full"),
+        ({"images": [IMAGE | {"lost": True, "declined": {"b": "x"}}] * 5}, Level.PROBLEM, "app:v1 and 2 more"),
+    ],
+)
+def test_what_endangers_pushed_images_is_reported(pushed: dict, level: Level, words: str) -> None:
+    [(found, text)] = complaints(pushed=pushed)
+    assert found is level
+    assert words in text
+
+
+def test_copies_that_are_still_being_made_are_no_finding() -> None:
+    assert complaints(pushed={"images": [IMAGE]}) == []
+
+
+async def test_a_directory_past_the_guards_limit_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def measure(directory: Path) -> Disk:
+        return Disk(1, Space(10**11, 10**6), Space(10**10 if directory.name == "full" else 10**11, 10**6))
+
+    monkeypatch.setattr(Disk, "of", measure)
+    settings = Settings(
+        secret_file=Path("/s"), push=True, push_dir=Path("/full"), store="containerd", layout_dir=Path("/a/full")
+    )
+    full = (await answer_disks(DiskGuard(kubelet=True), settings)({}))["full"]
+    [(level, text)] = complaints(full_directories=full, pushed={"problem": "no space"})
+    assert level is Level.WARNING
+    assert "/full is short of space: not enough free space" in text
+    assert "set push_dir" in text
+
+
+@pytest.mark.parametrize(("why", "cure"), [("the certificate is not trusted", "CA"), ("it timed out", "HTTPS_PROXY")])
+def test_a_registry_that_only_the_runtime_reaches_is_reported_with_its_cure(why: str, cure: str) -> None:
+    [(level, text)] = complaints(agent=agent(cut_off_registries={"r.test": why}, silent_registries={"r.test": why}))
+    assert level is Level.WARNING
+    assert why in text
+    assert cure in text
+
+
+def test_a_spool_without_disk_space_does_not_fail_the_check_of_a_healthy_node() -> None:
+    [(level, _)] = complaints(full_directories=[{"setting": "spool_dir", "directory": "/spool", "reason": "full"}])
+    assert level is Level.HINT

@@ -1,0 +1,34 @@
+"""What is found out about a machine before an agent is installed on it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from mirror.config.installation import host as place
+
+
+def test_a_program_that_the_service_cannot_see_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "skvaller"
+    assert "does not exist" in place.trouble_with(program)
+    program.touch()
+    monkeypatch.setattr(place, "HIDDEN", (tmp_path,))
+    assert f"is below {tmp_path}" in place.trouble_with(program)
+
+
+def test_a_program_that_others_can_change_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would run as root."""
+    program = tmp_path / "skvaller"
+    program.touch(mode=0o777)
+    program.chmod(0o777)
+    monkeypatch.setattr(place, "HIDDEN", ())
+    monkeypatch.setattr(place.sys, "executable", str(program))
+    monkeypatch.setattr(place.sys, "prefix", str(program))
+    monkeypatch.setattr(place.sys, "base_prefix", str(program))
+    assert place.trouble_with(program) == f"users other than root can change {program}"
+
+
+def test_the_address_is_the_one_that_leads_to_the_seed() -> None:
+    assert place.own_address("127.0.0.1:29993") == "127.0.0.1"
+    assert place.own_address("[::1]:29993") == "::1"

@@ -1,0 +1,56 @@
+"""A stopping agent serves the further ranges of running pulls, and sends all other pulls to the registry."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import aiohttp
+from starlette.responses import Response
+
+from mirror.core.http_server import draining
+from mirror.core.http_server.listener import HttpServer
+from tests.ports import free_port
+from tests.serving import HOST
+
+
+@asynccontextmanager
+async def client_port(grace_s):
+    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True)
+    server.bind()
+    serving = asyncio.create_task(server.serve())
+
+    async def get(path, part=""):
+        async with aiohttp.request("GET", f"http://{HOST}:{server.port}{path}", headers={"Range": part}) as response:
+            return response.status
+
+    yield server, get
+    await asyncio.wait_for(serving, 20)
+
+
+async def test_only_further_ranges_are_served_and_only_for_the_grace_period(monkeypatch):
+    monkeypatch.setattr(draining, "LAST_RANGES_S", 60)
+    async with client_port(grace_s=2) as (server, get):
+        assert await get("/v2/app/blobs/a", "bytes=0-") == 200
+        server.stop()
+        await asyncio.sleep(0.15)
+        assert await get("/v2/app/blobs/a", "bytes=2-") == 200
+        assert await get("/v2/app/blobs/a", "bytes=0-") == 503
+        assert await get("/v2/app/blobs/b", "bytes=2-") == 503
+        assert await get("/v2/app/manifests/v1") == 503
+        assert await get("/livez") == 200
+
+
+async def test_the_port_closes_when_the_last_range_was_served(monkeypatch):
+    monkeypatch.setattr(draining, "NEXT_RANGE_S", 60)
+    monkeypatch.setattr(draining, "LAST_RANGES_S", 0.1)
+    async with client_port(grace_s=60) as (server, get):
+        assert await get("/v2/app/blobs/a", "bytes=0-") == 200
+        server.stop()
+
+
+async def test_other_requests_do_not_keep_the_port_open(monkeypatch):
+    monkeypatch.setattr(draining, "LAST_RANGES_S", 60)
+    async with client_port(grace_s=60) as (server, get):
+        assert await get("/v2/app/blobs/a") == await get("/v2/app/blobs/a", "bytes=0-1") == 200
+        server.stop()

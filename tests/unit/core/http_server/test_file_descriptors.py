@@ -1,0 +1,69 @@
+"""A pull that would take the last file descriptors is left to the registry at once."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from mirror.core.errors import UnavailableError
+from mirror.core.http_server.file_descriptors import ANSWER_DESCRIPTORS, RESERVED, Descriptors
+
+
+@contextmanager
+def limited_to(descriptors: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+def used() -> int:
+    return len(list(Path("/proc/self/fd").iterdir()))
+
+
+def test_as_many_answers_begin_as_there_are_descriptors_for_beside_the_reserve(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    descriptors = Descriptors()
+    with limited_to(used() + 400 + RESERVED), ExitStack() as answers:
+        for _ in range(400 // ANSWER_DESCRIPTORS - 1):
+            answers.enter_context(descriptors.for_answer())
+        for _ in range(3):
+            with suppress(UnavailableError):
+                answers.enter_context(descriptors.for_answer())
+        with pytest.raises(UnavailableError), descriptors.for_answer():
+            pass
+        assert sum("LimitNOFILE" in record.message for record in caplog.records) == 1
+        answers.close()
+        with descriptors.for_answer():
+            pass
+
+
+def test_answers_that_ended_count_no_more() -> None:
+    descriptors = Descriptors()
+    with limited_to(used() + 100 + RESERVED):
+        for _ in range(1000):
+            with descriptors.for_answer():
+                pass
+
+
+def test_what_others_have_open_counts() -> None:
+    descriptors = Descriptors()
+    with limited_to(used() + 4 * RESERVED), ExitStack() as files:
+        for _ in range(3 * RESERVED):
+            files.callback(os.close, os.dup(0))
+        with pytest.raises(UnavailableError), descriptors.for_answer():
+            pass
+
+
+def test_a_pull_is_refused_when_no_descriptor_is_left_to_count_them() -> None:
+    descriptors = Descriptors()
+    with pytest.raises(UnavailableError, match="too few"), limited_to(0), descriptors.for_answer():
+        pass

@@ -1,0 +1,74 @@
+"""Only so many requests wait at a time, and those for the registry that holds the most go first."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from mirror.core.errors import UnavailableError
+from mirror.core.http_server import waiting_limit as crowd_module
+from mirror.core.http_server.waiting_limit import Crowd
+
+
+async def in_crowd(seconds, waiting, crowd, registry):
+    limit = asyncio.timeout(seconds)
+    with crowd.wait(registry, limit):
+        async with limit:
+            return await waiting
+
+
+async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(crowd_module, "WAITING_MAX", 4)
+    crowd, going_on = Crowd(), asyncio.Event()
+
+    async def wait() -> str:
+        await going_on.wait()
+        return "answer"
+
+    names = ["good", "hangs", "hangs", "hangs", "hangs", "good"]
+    tasks = []
+    for name in names:
+        tasks.append(asyncio.create_task(in_crowd(60, wait(), crowd, name)))
+        await asyncio.sleep(0.01)
+    assert [task.done() for task in tasks] == [False, True, True, False, False, False]
+    for task in tasks[1:3]:
+        with pytest.raises(UnavailableError, match="hangs"):
+            await task
+    going_on.set()
+    assert [await task for task in (tasks[0], *tasks[3:])] == ["answer"] * 4
+    assert not crowd._waiting
+
+
+async def test_who_is_out_of_time_or_cancelled_leaves() -> None:
+    crowd = Crowd()
+    with pytest.raises(TimeoutError):
+        await in_crowd(0.01, asyncio.sleep(60), crowd, "slow")
+    task = asyncio.create_task(in_crowd(60, asyncio.sleep(60), crowd, "slow"))
+    await asyncio.sleep(0.01)
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert not crowd._waiting
+
+
+async def test_a_request_is_served_while_the_oldest_one_is_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(crowd_module, "WAITING_MAX", 1)
+    crowd, closing, closed = Crowd(), asyncio.Event(), asyncio.Event()
+
+    async def hang() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            closing.set()
+            await closed.wait()
+
+    oldest = asyncio.create_task(in_crowd(0.01, hang(), crowd, "hangs"))
+    await closing.wait()
+    assert await in_crowd(60, asyncio.sleep(0, "answer"), crowd, "hangs") == "answer"
+    closed.set()
+    with pytest.raises(UnavailableError):
+        await oldest
+    assert not crowd._waiting

@@ -1,0 +1,94 @@
+"""Errors are told without numbers, names of classes and parts of a library's inside."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import ssl
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from gossip.errors import EpochFileError
+from mirror.core.error_text import in_words
+from mirror.core.errors import UnavailableError
+from mirror.stores.containerd.runtime import open_runtime
+from tests.ports import free_port
+from tests.serving import HOST
+
+RAW = re.compile(r"Errno|Error|ssl:|\(|\[|None")
+
+
+class NoNames(aiohttp.ThreadedResolver):
+    """A name server that knows nobody."""
+
+    async def resolve(self, *_: object, **__: object) -> list[aiohttp.abc.ResolveResult]:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+
+async def failure(url: str) -> str:
+    connector = aiohttp.TCPConnector(resolver=NoNames())
+    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=1)) as session:
+        with pytest.raises((aiohttp.ClientError, TimeoutError)) as raised:
+            async with session.get(url):
+                pass
+    return in_words(raised.value)
+
+
+async def test_what_a_connection_can_meet() -> None:
+    port = free_port()
+    assert await failure(f"https://{HOST}:{port}/") == f"the connection to {HOST}:{port} was refused"
+    assert await failure("http://registry.invalid/") == "the name registry.invalid cannot be resolved"
+
+
+async def test_what_a_server_can_do_wrong() -> None:
+    async def speak_plainly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        writer.close()
+
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")  # closing with an unread request would reset the connection
+        writer.close()
+
+    async def wait(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read()
+        writer.close()
+
+    for scheme, behave, told in (
+        ("http", close, "the connection was closed without an answer"),
+        ("http", wait, "the request timed out"),
+        ("https", speak_plainly, "TLS failed to "),
+    ):
+        async with await asyncio.start_server(behave, HOST, 0) as server:
+            words = await failure(f"{scheme}://{HOST}:{server.sockets[0].getsockname()[1]}/")
+        assert words.startswith(told)
+        assert not RAW.search(words)
+
+
+def test_files(tmp_path: Path) -> None:
+    for path, told in ((tmp_path / "none", "No such file or directory"), (tmp_path, "Is a directory")):
+        with pytest.raises(OSError, match="Errno") as raised:
+            path.read_bytes()
+        assert in_words(raised.value) == f"{path}: {told}"
+
+
+def test_what_is_not_known_is_told_as_it_is() -> None:
+    assert in_words(ValueError("a URL with a blank")) == "a URL with a blank"
+    assert in_words(ValueError()) == "ValueError"
+    assert in_words(EpochFileError(2, "cannot read the epoch file")) == "cannot read the epoch file"
+    assert in_words(OSError("it is no host name")) == "it is no host name"
+    both = OSError("Multiple exceptions: [Errno 101] Connect call failed ('::1', 9), [Errno 111] Connect call failed")
+    assert in_words(both) == "the connection was refused"
+    untrusted = ssl.SSLCertVerificationError(1, "[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed (_ssl.c:1)")
+    untrusted.verify_message = "self-signed certificate"
+    assert in_words(untrusted) == "the certificate is not trusted: self-signed certificate"
+
+
+async def test_a_containerd_that_is_not_there(tmp_path: Path) -> None:
+    async with open_runtime(tmp_path / "none.sock") as runtime:
+        with pytest.raises(UnavailableError) as raised:
+            await runtime.version()
+    assert str(raised.value) == "No such file or directory"

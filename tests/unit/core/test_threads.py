@@ -1,0 +1,61 @@
+"""Blocking work is done and awaited, or never begun."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from mirror.core.threads import NoThreadError, in_thread, in_thread_or_here, started_threads
+
+
+class Exhausted(ThreadPoolExecutor):
+    """Cannot start another thread: as Python has it, the work is in the queue by then, and is done later."""
+
+    exhausted = False
+
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(work, *args, **kwargs)
+        if self.exhausted:
+            raise RuntimeError("can't start new thread")
+        return future
+
+
+@pytest.fixture
+async def pool() -> Exhausted:
+    pool = Exhausted(1)
+    asyncio.get_running_loop().set_default_executor(pool)
+    return pool
+
+
+async def test_what_a_thread_returns_or_raises_comes_back(pool: Exhausted) -> None:
+    assert await in_thread(divmod, 7, 2) == (3, 1)
+    with pytest.raises(ZeroDivisionError):
+        await in_thread(divmod, 7, 0)
+
+
+async def test_work_whose_caller_was_told_that_there_is_no_thread_is_never_begun(pool: Exhausted) -> None:
+    busy = threading.Event()
+    done: list[int] = []
+    working = asyncio.create_task(in_thread(busy.wait))
+    await asyncio.sleep(0.01)
+    pool.exhausted = True
+    with pytest.raises(NoThreadError):
+        await in_thread(done.append, 1)
+    await in_thread_or_here(done.append, 2)
+    pool.exhausted = False
+    busy.set()
+    await working
+    await in_thread(done.append, 3)
+    assert done == [2, 3]
+
+
+def test_a_pool_has_all_threads_from_the_start() -> None:
+    before = threading.active_count()
+    pool = started_threads(5)
+    assert threading.active_count() == before + 5
+    pool.shutdown()

@@ -1,0 +1,46 @@
+"""What nodes tell each other of images in use."""
+
+from __future__ import annotations
+
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import USES_MAX, ClusterUses
+from mirror.p2p.cluster.keys import Use, UseWord
+from tests.unit.prefetch.shared_cluster import SharedCluster
+
+APP, WEB = (Use(f"registry.test/lib/{name}:v1", Digest.of(name.encode())) for name in ("app", "web"))
+
+
+def test_members_hear_who_uses_an_image_until_it_is_used_no_more() -> None:
+    cluster = SharedCluster()
+    one, other, looking = (ClusterUses(cluster.add(name)) for name in ("one", "other", "looking"))
+    one.tell({APP, WEB})
+    other.tell({APP})
+    assert {use: [each.name for each in users] for use, users in looking.used().items()} == {
+        APP: ["one", "other"],
+        WEB: ["one"],
+    }
+    one.tell({WEB})
+    assert [each.name for each in looking.used()[APP]] == ["other"]
+    one.tell(None)
+    other.tell(set())
+    assert looking.used() == {}
+    assert [each.name for each in looking.who(UseWord.TOLD)] == ["other"], "it uses nothing, and says so"
+
+
+def test_it_is_wanted_while_any_member_says_so() -> None:
+    cluster = SharedCluster()
+    one, other = (ClusterUses(cluster.add(name)) for name in ("one", "other"))
+    assert not one.wanted
+    other.say(UseWord.WANTED)
+    assert one.wanted
+    assert other.wanted
+    other.say(UseWord.COPIES)
+    assert not one.wanted
+    assert [each.name for each in one.who(UseWord.COPIES)] == ["other"]
+
+
+def test_a_node_names_no_more_images_than_have_room() -> None:
+    cluster = SharedCluster()
+    node = cluster.add("one")
+    ClusterUses(node).tell({Use(f"registry.test/a:v{number}", APP.digest) for number in range(USES_MAX + 5)})
+    assert len(node.keys) == USES_MAX + 1

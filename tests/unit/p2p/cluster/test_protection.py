@@ -1,0 +1,103 @@
+"""What one member protects all of them protect, whatever their own files say, and nothing else."""
+
+from __future__ import annotations
+
+import logging
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.p2p.cluster.keys import PROTECTION_GROUP, TagElement, group_of
+from mirror.p2p.cluster.protection import RULES_BYTES_MAX, Protection, find_rule
+from mirror.p2p.cluster.protection_exchange import ProtectionExchange
+from tests.unit.p2p.cluster.test_tags import FakeNode
+
+CORP = Protection.of([("registry.corp", True)])
+
+
+class Member(FakeNode):
+    """A member that has all keys, with others that hold some of them."""
+
+    def holders(self, key: bytes, limit: int) -> list[SimpleNamespace]:
+        return [SimpleNamespace(name="node-b")][:limit]
+
+
+def exchange(node: Member) -> ProtectionExchange:
+    return ProtectionExchange(node)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("registry", "names", "found"),
+    [
+        ("registry.corp:5000", ["*", "*.corp", "registry.corp", "*:5000", "registry.corp:5000"], "registry.corp:5000"),
+        ("registry.corp:5000", ["*", "*.corp", "registry.corp", "*:5000"], "*:5000"),
+        ("registry.corp:5000", ["*", "*.corp", "registry.corp"], "registry.corp"),
+        ("registry.corp:5000", ["*", "*.corp", "registry.corp:6000"], "*.corp"),
+        ("registry.corp", ["*", "registry.corp:5000"], "*"),
+        ("registry.corp", ["reg*", "*.corp"], "reg*"),
+        ("[fd00::7]:5000", ["[fd00::7]"], "[fd00::7]"),
+        ("docker.io", ["*.corp"], ""),
+    ],
+)
+def test_the_nearest_rule_is_a_registrys(registry: str, names: list[str], found: str) -> None:
+    assert find_rule(registry, names) == found
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        [("registry.corp", True)],
+        [("*", True), ("docker.io", False), ("*.open", False)],
+        [("[fd00::7]:5000", True), ("a b,c!%", True), ("!odd", True)],
+    ],
+)
+def test_what_is_protected_reads_as_it_was_written(rules: list[tuple[str, bool]]) -> None:
+    protection = Protection.of(rules)
+    assert Protection.parse(str(protection)) == protection
+    assert str(protection).isprintable()
+    both = protection | CORP
+    assert Protection.parse(str(both)) == both
+
+
+@pytest.mark.parametrize("text", ["", "!", ",", "!docker.io", " ", "!," * 20_000])
+def test_nonsense_protects_nothing(text: str) -> None:
+    assert not Protection.parse(text)
+
+
+def test_rules_that_do_not_fit_into_one_element_protect_the_same_together() -> None:
+    rules = [(f"registry-{number}.corp", True) for number in range(200)]
+    rules += [("*.example", True), ("open.example", False), ("docker.io", False)]
+    parts = Protection.of(rules).parts()
+    assert len(parts) > 1
+    assert max(map(len, parts)) <= RULES_BYTES_MAX
+    together = Protection.parse(" ".join(parts))
+    assert all(together.covers(name) is protects for name, protects in rules)
+    assert together.covers("other.example")
+
+
+def test_members_keep_to_what_one_of_them_protects_for_as_long_as_it_does(caplog: pytest.LogCaptureFixture) -> None:
+    node = Member()
+    theirs, ours = exchange(node), exchange(node)
+    theirs.exchange(CORP)
+    with caplog.at_level(logging.WARNING):
+        assert ours.exchange(Protection()) == CORP
+        assert ours.exchange(Protection()) == CORP
+    assert [record.getMessage() for record in caplog.records] == [
+        "registry.corp: protected here because the rules of node-b say so; give this node the same rules"
+    ]
+    theirs.exchange(Protection())
+    assert not ours.exchange(Protection())
+    assert not node.keys
+
+
+def test_who_has_the_same_rules_hears_nothing_new(caplog: pytest.LogCaptureFixture) -> None:
+    node = Member()
+    exchange(node).exchange(CORP)
+    assert not exchange(node).exchange(CORP)
+    assert not caplog.records
+
+
+def test_the_element_is_of_a_kind_of_its_own_and_no_tag() -> None:
+    key = PROTECTION_GROUP + str(CORP).encode()
+    assert group_of(key) == PROTECTION_GROUP
+    assert TagElement.parse(key) is None

@@ -1,0 +1,88 @@
+"""Questions that travel together get the answers that each would have got alone."""
+
+import asyncio
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip import UnansweredError
+from gossip.wire.messages import QUESTION_BYTES_MAX
+from mirror.p2p.coordination.batches import PART_BYTES_MAX, QUESTIONS_MAX, WORD, Batches, answer_batches
+from tests.simulated_time import run
+
+
+def answer(_member, question):
+    """`number size`: the question itself, filled up to that size."""
+    return question.ljust(int(question.split()[1]))
+
+
+class Members:
+    """`old` knows no batches, and `gone` does not answer."""
+
+    def __init__(self):
+        self.sent = []
+
+    async def ask(self, name, payload, timeout_s):
+        self.sent.append(name)
+        assert len(payload) <= QUESTION_BYTES_MAX
+        await asyncio.sleep(0.001)
+        try:
+            if name != "gone":
+                said = (answer if name == "old" else answer_batches(answer))("me", payload)
+                assert len(said) <= QUESTION_BYTES_MAX
+                return said
+        except ValueError:
+            pass
+        await asyncio.sleep(timeout_s)
+        raise UnansweredError(name)
+
+
+def ask_all(questions, *, batched=True):
+    """The answers (None: there was none), and to whom each message went."""
+
+    async def scene():
+        members = Members()
+        asked = Batches(members, lambda name: batched and name != "old")
+        answers = await asyncio.gather(*(asked.ask(*each, 0.5) for each in questions), return_exceptions=True)
+        await asked.aclose()
+        return [None if isinstance(each, UnansweredError) else each for each in answers], members.sent
+
+    return run(scene())
+
+
+def test_each_member_that_takes_batches_gets_one_message():
+    questions = [(name, b"%d 0" % number) for number in range(4) for name in ("ann", "bob", "old", "gone")]
+    assert sorted(ask_all(questions)[1]) == ["ann", "bob", "gone", *["old"] * 4]
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from(["ann", "ann", "ann", "bob", "old", "gone"]),
+            st.sampled_from([b"0", b"0", b"unreadable", b"87000", b"%d" % QUESTION_BYTES_MAX]),
+            st.sampled_from([0, 0, PART_BYTES_MAX, 90_000]),
+        ),
+        max_size=3 * QUESTIONS_MAX,
+    )
+)
+def test_the_answers_are_those_to_single_questions(drawn):
+    questions = [(name, (b"%d %b" % (at, size)).ljust(length)) for at, (name, size, length) in enumerate(drawn)]
+    assert ask_all(questions)[0] == ask_all(questions, batched=False)[0]
+
+
+def test_who_stops_waiting_does_not_cost_the_others_their_answers():
+    async def scene():
+        asked = Batches(Members(), lambda _: True)
+        waiting = [asyncio.create_task(asked.ask("ann", b"%d 0" % number, 0.5)) for number in range(4)]
+        for task in waiting[:2]:  # before the message leaves, and while it is under way
+            await asyncio.sleep(0)
+            task.cancel()
+        assert await asyncio.gather(*waiting[2:]) == [b"2 0", b"3 0"]
+
+    run(scene())
+
+
+def test_a_batch_has_a_limit():
+    with pytest.raises(ValueError, match="at most"):
+        answer_batches(answer)("me", WORD + b"\n".join([b"0 0"] * (QUESTIONS_MAX + 1)))

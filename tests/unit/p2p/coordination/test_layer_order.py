@@ -1,0 +1,122 @@
+"""Which layers a node takes before its runtime asks, and for how long it keeps them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Repository
+from mirror.p2p.coordination import layer_order as in_step
+from mirror.p2p.coordination.layer_order import LAYERS_MAX, InStep
+from mirror.p2p.coordination.messages import Part
+
+REPOSITORY = Repository("registry.test", "lib/app")
+LAYERS = [Digest("sha256", f"{number:064x}") for number in range(8)]
+
+
+class Node:
+    """A node whose layers come from `giver`, which takes the layers `next_door`."""
+
+    def __init__(self):
+        self.giver, self.chains, self.error = "alice", True, None
+        self.coming, self.kept, self.next_door, self.questions = set(), set(), set(), []
+        self.in_step = InStep(self.own_part, self.part_of, slots=4, chains=lambda: self.chains)
+        self.in_step.expect(REPOSITORY, LAYERS)
+
+    def own_part(self, _registry, digest):
+        return Part(taking=LAYERS.index(digest) in self.coming | self.kept, giver=self.giver)
+
+    async def part_of(self, _name, _registry, digest):
+        self.questions.append(LAYERS.index(digest))
+        return None if self.next_door is None else Part(taking=LAYERS.index(digest) in self.next_door)
+
+    @asynccontextmanager
+    async def take(self, digest):
+        if self.error:
+            raise self.error
+        self.kept.add(LAYERS.index(digest))
+        try:
+            yield
+        finally:
+            self.kept.remove(LAYERS.index(digest))
+
+    async def asks(self, *numbers):
+        for number in numbers:
+            self.coming.add(number)
+            self.in_step.asked(REPOSITORY, LAYERS[number], self.take)
+        for _ in range(100):
+            await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def node(monkeypatch):
+    monkeypatch.setattr(in_step, "PAUSES_S", (0, 0, 0))
+    monkeypatch.setattr(in_step, "KEEP_S", 0)
+    node = Node()
+    yield node
+    await node.in_step.aclose()
+    assert not node.kept
+
+
+async def test_what_a_neighbour_takes_is_kept_until_the_runtime_asks(node):
+    node.next_door = {2}
+    await node.asks(0, 7)
+    assert node.kept == {2}
+    await node.asks(2)
+    assert not node.kept
+
+
+async def test_it_is_let_go_when_the_pull_ends_without_it(node):
+    node.next_door = {0}
+    await node.asks(1)
+    assert node.kept == {0}
+    node.coming.clear()
+    await node.asks()
+    assert not node.kept
+
+
+async def test_a_runtime_that_asks_in_order_gets_no_more_than_that(node):
+    node.next_door = set(range(8))
+    await node.asks(0, 1, 2)
+    assert not node.questions
+
+
+async def test_few_layers_of_an_image_are_taken(node):
+    node.next_door = set(range(8))
+    await node.asks(7)
+    assert node.kept == set(range(LAYERS_MAX))
+
+
+async def test_no_more_layers_come_than_a_node_can_pass_on(node):
+    node.next_door = set(range(8))
+    await node.asks(1, 2, 7)
+    assert node.kept == {0}
+
+
+@pytest.mark.parametrize("next_door", [set(), {6}, None])
+async def test_neighbours_that_take_nothing_near_or_are_silent_cost_few_questions(node, next_door):
+    node.next_door = next_door
+    await node.asks(0, 1, 7)
+    assert not node.kept
+    assert node.questions == list(range(2, 2 + LAYERS_MAX)) * 3
+
+
+@pytest.mark.parametrize(("giver", "chains"), [("", True), ("alice", False)])
+async def test_nobody_is_asked_by_a_node_that_is_alone_or_in_a_large_zone(node, giver, chains):
+    node.giver, node.chains, node.next_door = giver, chains, {1}
+    await node.asks(7)
+    assert not node.questions
+    assert not node.kept
+
+
+@pytest.mark.parametrize("error", [UnavailableError("nobody gives it"), OSError("no descriptor is left")])
+async def test_a_layer_that_cannot_be_had_is_left_to_the_runtime(node, error):
+    node.next_door, node.error = {1}, error
+    await node.asks(7)
+    node.error = None
+    await node.asks(2)
+    assert node.questions.count(1) == 1
+    assert not node.kept

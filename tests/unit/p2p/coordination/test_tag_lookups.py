@@ -1,0 +1,236 @@
+"""What a tag means, asked of the registry together; in simulated time, with real coordinators."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import pytest
+
+from mirror.core.content.source import Content, Request
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
+from mirror.p2p.coordination import SharedTags
+from mirror.p2p.coordination.claims import YOUNG_S
+from mirror.p2p.coordination.leases import CONTEST_S, PATIENCE_S, RENEWED_S
+from mirror.p2p.coordination.plan import TIMING
+from mirror.p2p.coordination.tag_lookups import KNOWN_HOLD_S, Meaning
+from mirror.pull.policy import TAG_MOMENT_S
+from tests.fakes import FakeCluster
+from tests.simulated_time import run
+from tests.unit.p2p.peers.test_deadlines import starve
+
+NAMES = tuple(f"node{number:02}" for number in range(30))
+V1 = Request(Repository("registry.test", "lib/app"), Kind.MANIFEST, Tag("v1"))
+MEANT = Descriptor("m/t", Digest.of(b"meant"), 5)
+CHALLENGE = (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),)
+
+
+@dataclass
+class Registry:
+    """Says after `answer_s` what a tag means, or that it lets nobody in, or not who does not say who it is."""
+
+    answer_s: float = 0.1
+    private: bool = False
+    forbidden: bool = False
+    failure: UnavailableError | None = None
+    asked: list[str | None] = field(default_factory=list)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        self.asked.append(request.authorization)
+        await asyncio.sleep(self.answer_s)
+        if self.failure:
+            raise self.failure
+        if self.forbidden:
+            raise RefusedError(403)
+        if self.private and request.authorization is None:
+            raise RefusedError(401, CHALLENGE)
+        return MEANT
+
+    async def open(self, request: Request) -> Content:
+        raise AssertionError("a tag is asked for its digest alone")
+
+
+class Zone(FakeCluster):
+    """Nodes that all resolve tags at one registry."""
+
+    def __init__(self, registry: Registry) -> None:
+        super().__init__(NAMES)
+        self.registry = registry
+        self.is_known = False
+
+    def tags(self, name: str) -> SharedTags:
+        return SharedTags(self.registry, self.claims_of(name), random.Random(name), lambda _: self.is_known)
+
+    async def ask(self, name: str, request: Request = V1) -> tuple[Descriptor | SourceError, float]:
+        """What a member is told, and after how long."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
+        try:
+            meaning = await self.tags(name).meaning(request, TAG_MOMENT_S, 0)
+            told: Descriptor | SourceError = meaning.descriptor
+        except SourceError as error:
+            told = error
+        return told, loop.time() - begun_at
+
+
+def play(registry: Registry, scene: Callable[[Zone], Coroutine[Any, Any, None]]) -> None:
+    async def in_zone() -> None:
+        zone = Zone(registry)
+        await asyncio.sleep(2 * YOUNG_S)
+        await scene(zone)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+
+    run(in_zone())
+
+
+def test_each_node_without_credentials_gets_its_challenge_at_once() -> None:
+    async def scene(zone: Zone) -> None:
+        told = await asyncio.gather(*(zone.ask(name) for name in NAMES))
+        assert all(isinstance(answer, RefusedError) and answer.headers == CHALLENGE for answer, _ in told)
+        assert max(seconds for _, seconds in told) < 5 * zone.registry.answer_s
+
+    play(Registry(private=True), scene)
+
+
+def test_those_whose_credentials_are_refused_do_not_wait_for_each_other() -> None:
+    async def scene(zone: Zone) -> None:
+        told = await asyncio.gather(*(zone.ask(name, with_token(name)) for name in NAMES))
+        assert all(isinstance(answer, RefusedError) for answer, _ in told)
+        assert max(seconds for _, seconds in told) < 5 * zone.registry.answer_s
+
+    play(Registry(forbidden=True), scene)
+
+
+@pytest.mark.parametrize("answer_s", [0.1, 3.5, 9.0])
+def test_a_registry_is_asked_once_however_long_it_takes(answer_s: float) -> None:
+    async def scene(zone: Zone) -> None:
+        told = await asyncio.gather(*(zone.ask(name, with_token(name)) for name in NAMES))
+        assert {answer for answer, _ in told} == {MEANT}
+        assert len(zone.registry.asked) == 1
+        assert max(seconds for _, seconds in told) < answer_s + 1.5 * TIMING.pause_s_max + 0.1
+
+    play(Registry(answer_s), scene)
+
+
+def test_for_a_known_tag_a_node_asks_itself_when_its_leader_is_slow() -> None:
+    async def scene(zone: Zone) -> None:
+        zone.is_known = True
+        leading = asyncio.create_task(zone.ask("node00"))
+        await asyncio.sleep(0.5)
+        zone.registry.answer_s = 0.1
+        answer, seconds = await zone.ask("node01")
+        assert answer == MEANT
+        assert seconds < KNOWN_HOLD_S + 1
+        assert not leading.done()
+
+    play(Registry(answer_s=9), scene)
+
+
+def test_for_a_known_tag_the_failures_of_other_nodes_do_not_count() -> None:
+    async def scene(zone: Zone) -> None:
+        zone.is_known = True
+        for name in NAMES[:2]:
+            assert isinstance((await zone.ask(name))[0], UnavailableError)
+        zone.registry.failure = None
+        assert (await zone.ask(NAMES[2]))[0] == MEANT
+
+    play(Registry(failure=UnavailableError("refused")), scene)
+
+
+def test_another_one_asks_when_the_leader_does_not_renew() -> None:
+    async def scene(zone: Zone) -> None:
+        leading = asyncio.create_task(zone.ask("node00"))
+        await asyncio.sleep(0.1)
+        zone.mute.add("node00")
+        zone.registry.answer_s = 0.1
+        told = await asyncio.gather(*(zone.ask(name) for name in NAMES[1:]))
+        assert {answer for answer, _ in told} == {MEANT}
+        assert len(zone.registry.asked) == 2
+        assert max(seconds for _, seconds in told) < RENEWED_S + 2 * CONTEST_S + 3 * TIMING.pause_s_max
+        leading.cancel()
+
+    play(Registry(answer_s=60.0), scene)
+
+
+def test_who_waited_too_long_asks_for_itself_a_few_at_a_time() -> None:
+    async def scene(zone: Zone) -> None:
+        leading = asyncio.create_task(zone.ask("node00"))
+        await asyncio.sleep(0.1)
+        zone.registry.answer_s = 0.1
+        told = await asyncio.gather(*(zone.ask(name) for name in NAMES[1:]))
+        assert {answer for answer, _ in told} == {MEANT}
+        assert all(PATIENCE_S <= seconds <= TIMING.hold_s + 1 for _, seconds in told)
+        assert sum(seconds < PATIENCE_S + 1 for _, seconds in told) == 1
+        leading.cancel()
+
+    play(Registry(answer_s=60.0), scene)
+
+
+def test_who_comes_without_credentials_is_not_told_what_was_said_to_those_who_have_some() -> None:
+    async def scene(zone: Zone) -> None:
+        told = await asyncio.gather(zone.ask("node00", with_token("ann")), zone.ask("node01", with_token("bob")))
+        assert [answer for answer, _ in told] == [MEANT, MEANT]
+        assert isinstance((await zone.ask("node02"))[0], RefusedError)
+        assert zone.registry.asked == ["Bearer ann", None]
+
+    play(Registry(private=True), scene)
+
+
+def test_who_waits_asks_the_coordinator_ever_less_often_and_not_all_at_the_same_moment() -> None:
+    async def scene(zone: Zone) -> None:
+        await asyncio.gather(*(zone.ask(name) for name in NAMES))
+        claims = Counter(member for _, member in zone.claimed)
+        assert max(claims.values()) <= 20
+        late = Counter(round(at, 2) for at, _ in zone.claimed if at > 2 * YOUNG_S + 1)
+        assert max(late.values()) < len(NAMES) / 2
+
+    play(Registry(answer_s=3.5), scene)
+
+
+def test_what_another_node_was_told_is_told_with_its_age_for_as_long_as_policy_says() -> None:
+    async def scene(zone: Zone) -> None:
+        await zone.ask("node00")
+        said_at = asyncio.get_running_loop().time()
+        for name, rest_s in (("node01", 0.5), ("node02", 1.5)):
+            await asyncio.sleep(rest_s)
+            told = await zone.tags(name).meaning(V1, 3.0, 0)
+            age_s = asyncio.get_running_loop().time() - said_at
+            assert told.descriptor == MEANT
+            assert told.age_s == pytest.approx(age_s, abs=0.01)
+        assert len(zone.registry.asked) == 1
+        assert await zone.tags("node03").meaning(V1, TAG_MOMENT_S, 0) == Meaning(MEANT, 0.0)
+        assert len(zone.registry.asked) == 2
+
+    play(Registry(), scene)
+
+
+def test_what_was_said_before_an_invalidation_is_not_told_to_who_knows_of_it() -> None:
+    async def scene(zone: Zone) -> None:
+        await zone.ask("node00")
+        for name in ("node01", "node02"):
+            await zone.tags(name).meaning(V1, 3.0, 7)
+            assert len(zone.registry.asked) == 2, "once again, for all who know"
+
+    play(Registry(), scene)
+
+
+def test_a_lagging_node_waits_for_silent_coordinators_no_longer_than_for_a_blob() -> None:
+    async def scene(zone: Zone) -> None:
+        zone.silent = set(NAMES)
+        starve(0.1)
+        answer, took_s = await zone.ask("node00")
+        assert answer == MEANT
+        assert took_s < TIMING.hold_s + 2
+
+    play(Registry(), scene)
+
+
+def with_token(name: str) -> Request:
+    """As a runtime asks that got a token for itself."""
+    return replace(V1, authorization=f"Bearer {name}")

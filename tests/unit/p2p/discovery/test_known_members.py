@@ -1,0 +1,53 @@
+"""An agent remembers some members in a file, and makes do without it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossip import Member
+from gossip.state.or_set import Epoch
+from mirror.p2p.discovery.known_members import ASKED_MAX, KEPT_MAX, Met
+
+
+def members(*numbers: int) -> list[Member]:
+    return [Member(f"n{number}", Epoch(1, 1), f"10.0.0.{number}", 29992, 29993) for number in numbers]
+
+
+async def test_some_are_remembered_and_others_when_most_of_them_are_gone(tmp_path: Path) -> None:
+    file = tmp_path / "epoch.met"
+    met = Met(file)
+    assert met.seeds() == []
+    await met.note(members(*range(1, 101)))
+    first = file.read_text()
+    assert len(first.splitlines()) == KEPT_MAX
+    assert len(met.seeds()) == ASKED_MAX
+    assert set(Met(file).seeds()) <= set(first.splitlines())
+    await met.note(members(*range(1, 111)))
+    assert file.read_text() == first
+    await met.note([])
+    assert file.read_text() == first, "a lone agent is not to forget them"
+    await met.note(members(200))
+    assert file.read_text() == "10.0.0.200:29993\n"
+
+
+async def test_an_agent_that_met_only_its_seed_at_first_remembers_the_third_node_too(tmp_path: Path) -> None:
+    met = Met(tmp_path / "epoch.met")
+    await met.note(members(1))
+    await met.note(members(1, 2))
+    assert sorted(Met(tmp_path / "epoch.met").seeds()) == ["10.0.0.1:29993", "10.0.0.2:29993"]
+
+
+@pytest.mark.parametrize("text", [b"\xff\xfe", b"nonsense\n", b"10.0.0.1:0\n10.0.0.1:99999\n10.0.0.1\n:1\n", b""])
+def test_what_is_no_address_in_the_file_is_passed_over(text: bytes, tmp_path: Path) -> None:
+    (tmp_path / "met").write_bytes(text)
+    assert Met(tmp_path / "met").seeds() == []
+
+
+async def test_without_a_file_or_room_for_one_nothing_is_remembered(tmp_path: Path) -> None:
+    for file in (None, tmp_path / "missing" / "met"):
+        met = Met(file)
+        await met.note(members(1))
+        assert Met(file).seeds() == []
+        await met.watch(lambda: members(2))  # ends at once

@@ -1,0 +1,188 @@
+"""A download that brings too little is ended. One whose reader is slow, or that has no other source, is not."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
+
+import pytest
+from mirror.floor import Watch, below_floor
+
+from mirror.core.content.chunks import read_piece
+from mirror.core.content.resuming import resuming
+from mirror.core.content.socket_to_file import GATHER_S
+from mirror.core.content.source import read_all
+from mirror.core.content.trace import RequestTrace, What
+from mirror.core.errors import TooSlowError
+from mirror.core.oci import ByteRange
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers.health import TIMING, Health, Timing, Verdict
+from mirror.p2p.peers.probes import Paths
+from mirror.p2p.peers.ranking import PeerRanking, Search
+from mirror.p2p.peers.source import Peers
+from tests.fakes import BLOB, DATA, FakeRegistry
+from tests.herds import Listed
+from tests.serving import scripted
+from tests.simulated_time import run
+
+QUICK = Timing(trickle_s=0.05, check_s=0.05, rate_s=0.2, lag_factor=0.0)
+SIZE = 10**11
+
+
+@asynccontextmanager
+async def download(chunk_bytes, pause_s, ask=None, *, start=0, size=SIZE, timing=QUICK):
+    """A blob from a peer that is still fetching it, and sends so many bytes again and again."""
+
+    async def send(_heard, writer):
+        head = f"Content-Length: {size - start}\r\nContent-Range: bytes {start}-{size - 1}/{size}"
+        writer.write(f"HTTP/1.1 206 OK\r\n{head}\r\nSkvaller-Source: upstream\r\n\r\n".encode())
+        for position in itertools.count(0, chunk_bytes):
+            writer.write(DATA[position % len(DATA) :][:chunk_bytes])
+            await writer.drain()
+            await asyncio.sleep(pause_s)
+
+    ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(timing))
+    async with scripted(send) as server:
+        holders = [Holder(Target("bob", "1.1"), server.url, "")]
+        async with Peers(Listed(holders), None, ranking) as peers:
+            request = replace(BLOB, range=ByteRange.starting_at(start))
+            content = await peers.open_from(holders, request, Search(ask_uploader=ask))
+            async with aclosing(content.body):
+                yield content, ranking.health
+
+
+async def read_for(content, seconds, pause_s=0.0, *, replaceable=True):
+    """Read for a while. Returns the error that ended the download, if any."""
+    if replaceable:
+        content.stream.leave_if_slow()
+    try:
+        async with asyncio.timeout(seconds), aclosing(content.body.pieces()) as pieces:
+            async for piece in pieces:
+                async with aclosing(read_piece(piece)) as chunks:
+                    async for _ in chunks:
+                        await asyncio.sleep(pause_s)
+    except TooSlowError as error:
+        return error
+    except TimeoutError:
+        return None
+    raise AssertionError("the blob has no end")
+
+
+def saying(*answers):
+    """An uploader that gives these answers again and again, and the positions and rates that it heard."""
+    heard, answers = [], itertools.cycle(answers)
+
+    async def ask(_name, position, rate, _pace):
+        heard.append((position, rate))
+        return next(answers)
+
+    return ask, heard
+
+
+@pytest.mark.parametrize("pause_s", [0.02, 30], ids=["it trickles", "it is silent"])
+@pytest.mark.parametrize("ask", [None, saying(None)[0]], ids=["not asked", "no answer"])
+async def test_a_peer_below_the_floor_rate_is_hopeless(pause_s, ask):
+    async with download(1000, pause_s, ask) as (content, health):
+        assert (await read_for(content, 5)).hopeless
+        assert health.verdict("bob", asyncio.get_running_loop().time()) is Verdict.SLOW
+
+
+async def test_a_reader_that_lets_bytes_gather_is_not_slow():
+    async with download(1000, 0.01, timing=replace(QUICK, check_s=TIMING.check_s)) as (content, _):
+        assert await read_for(content, 5, pause_s=GATHER_S)
+
+
+@pytest.mark.parametrize(
+    ("chunk_bytes", "answers", "options"),
+    [
+        (100_000, [None], {}),
+        (2**20, [True], {"pause_s": 0.05}),
+        (1000, [False], {}),
+        (1000, [True, False], {}),
+        (1000, [True], {"replaceable": False}),
+    ],
+    ids=["above the floor rate", "a slow reader", "the peer only waits", "one bad moment", "no other source"],
+)
+async def test_a_download_goes_on(chunk_bytes, answers, options):
+    async with download(chunk_bytes, 0.02, saying(*answers)[0]) as (content, _):
+        assert await read_for(content, 1.2, **options) is None
+
+
+async def test_the_uploader_hears_the_rate_and_the_position_and_is_only_slow():
+    ask, heard = saying(False, True, True)
+    async with download(100_000, 0.02, ask, start=10**9) as (content, health):
+        assert not (await read_for(content, 5)).hopeless
+    positions, rates = zip(*heard, strict=True)
+    assert 10**9 < positions[0] < positions[1] < positions[2] == positions[-1]
+    came = [after - before for before, after in itertools.pairwise((10**9, *positions))]
+    assert all(0 < rate <= size / QUICK.rate_s for rate, size in zip(rates, came, strict=True))
+    assert max(rates) > 500_000, "a pause of this process lowers only one of them"
+    assert min(rates) <= health.pace <= max(rates)
+
+
+async def test_a_closed_download_is_no_longer_watched():
+    ask, heard = saying(False)
+    async with download(1000, 0.02, ask) as (content, _):
+        await read_for(content, 0.1)
+        await content.body.aclose()
+        await asyncio.sleep(3 * QUICK.rate_s)
+    assert not heard
+
+
+@pytest.mark.parametrize(("answer", "slow"), [(True, {"bob"}), (None, set())])
+async def test_the_resume_loop_leaves_a_slow_peer_and_tells_the_next_source(answer, slow):
+    registry, request = FakeRegistry(), replace(BLOB, trace=RequestTrace())
+    async with download(1000, 0.02, saying(answer)[0], size=len(DATA)) as (content, _):
+        assert await read_all(resuming(registry, request, content).body, len(DATA)) == DATA
+    assert (registry.opened[0].left_out, registry.opened[0].slow) == ({"bob"}, slow)
+    assert (What.STALLED, "peer", "bob") in request.trace.steps
+
+
+def test_a_slow_registry_is_not_left():
+    async def scene():
+        content = await FakeRegistry(chunk_s=10.0 / 4).open(BLOB)
+        others = FakeRegistry()
+        assert await read_all(resuming(others, BLOB, content).body, len(DATA)) == DATA
+        assert not others.opened
+
+    run(scene())
+
+
+class Chunks:
+    """A response under TLS that has stopped after its first chunk."""
+
+    came, over = 1000, False
+
+    def cut(self):
+        self.over = True
+
+
+@pytest.mark.parametrize(
+    ("piece", "size", "is_left"),
+    [(b"", SIZE, True), (b"chunk", SIZE, False), (b"", Chunks.came, False)],
+    ids=["the reader waits", "the reader holds a chunk", "all has arrived"],
+)
+def test_a_download_in_chunks_is_left_only_while_its_reader_waits(piece, size, is_left):
+    async def scene():
+        watch = Paths(None).carries("bob", answer := Chunks(), complete=False)
+        watch.positions = range(size)
+        watch.judge_rate(lambda: piece)
+        await asyncio.sleep((TIMING.slow_rates + 1) * TIMING.rate_s)
+        assert (answer.over, watch.error is not None) == (is_left, is_left)
+
+    run(scene())
+
+
+def test_the_watch_of_earlier_releases_still_leaves_a_silent_source():
+    async def scene():
+        watch = Watch(0, below_floor, lambda: asyncio.sleep(0))
+        with watch:
+            watch.comes(b"chunk")
+            watch.taken(b"chunk")
+            await asyncio.sleep(5)
+        assert watch.left
+
+    run(scene())

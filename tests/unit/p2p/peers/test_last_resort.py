@@ -1,0 +1,58 @@
+"""A peer that could not be reached is tried once more when the registry does not answer either."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from mirror.core.content.source import Request, read_all
+from mirror.core.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
+from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers.health import Health, Timing
+from mirror.p2p.peers.ranking import PeerRanking
+from mirror.p2p.peers.source import LastResort, Peers
+from tests.fakes import FakeRegistry
+from tests.herds import Listed
+from tests.ports import free_port
+from tests.serving import answering, scripted
+
+DATA = b"0123456789" * 10
+REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))
+GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
+
+
+@asynccontextmanager
+async def closed(url: str) -> AsyncGenerator[Peers]:
+    """Peers of which the only one was found to be out of reach."""
+    holder = Holder(Target("peer", "1.1"), f"http://127.0.0.1:{free_port()}", "")
+    index = Listed([holder])
+    ranking = PeerRanking(
+        "", random.Random(1), asyncio.get_running_loop().time, Health(Timing(reprobe_s_min=600.0, late_s_max=30.0))
+    )
+    async with Peers(index, None, ranking) as peers:
+        with pytest.raises(UnavailableError):
+            await peers.open(REQUEST)
+        while peers.paths.is_open("peer"):
+            await asyncio.sleep(0.01)
+        index.everything = [Holder(holder.target, url, "")]
+        yield peers
+
+
+async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> None:
+    async with scripted(GOOD) as server, closed(server.url) as peers:
+        peers.paths._paths["peer"].probed_at -= 600  # the next probe is due, and has not started
+        content = await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(REQUEST)
+        assert (content.origin, await read_all(content.body, 1000)) == ("peer", DATA)
+
+
+@pytest.mark.parametrize("failure", [OverQuotaError("enough", 7.0), NotFoundError("no such blob")])
+async def test_what_the_registry_says_counts_when_no_peer_can_be_reached(failure: SourceError) -> None:
+    async with closed(f"http://127.0.0.1:{free_port()}") as peers:
+        with pytest.raises(type(failure)) as raised:
+            await LastResort(FakeRegistry(failure=failure), peers).resolve(REQUEST)
+        assert raised.value is failure

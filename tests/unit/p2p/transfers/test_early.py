@@ -1,0 +1,79 @@
+"""What a runtime will want next, and what it may never ask for."""
+
+from __future__ import annotations
+
+import asyncio
+
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import Digest, Repository
+from mirror.p2p.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, EarlyFetches, Image
+
+SMALL, LARGE = 1000, EARLY_BYTES_MAX + 1
+
+
+def name(number: int) -> Digest:
+    return Digest("sha256", f"{number:064x}")
+
+
+def image(*sizes: int) -> Image:
+    return Image({name(number): size for number, size in enumerate(sizes)})
+
+
+def test_small_objects_are_fetched_a_few_ahead_of_the_last_that_was_asked_for() -> None:
+    pulled = image(*[SMALL] * (AHEAD + 8))
+    assert pulled.next() == [name(number) for number in range(AHEAD)]
+    assert pulled.next() == []
+    pulled.asked(name(0))
+    assert pulled.next() == [name(AHEAD)]
+    pulled.asked(name(4))
+    pulled.asked(name(1))
+    assert pulled.next() == [name(number) for number in range(AHEAD + 1, AHEAD + 5)]
+
+
+def test_nothing_is_fetched_behind_what_keeps_a_runtime_busy() -> None:
+    pulled = image(SMALL, LARGE, LARGE, SMALL, LARGE, SMALL)
+    assert pulled.next() == [name(0), name(3)]
+    pulled.asked(name(1))
+    assert pulled.next() == [name(5)]
+
+
+def test_what_its_client_asked_for_already_is_not_fetched() -> None:
+    pulled = image(SMALL, SMALL, SMALL)
+    pulled.asked(name(2))
+    assert pulled.next() == []
+    pulled.asked(name(7))
+    assert pulled.next() == []
+
+
+async def test_what_cannot_be_had_is_left_to_the_client() -> None:
+    asked = []
+
+    async def fetch(digest: Digest) -> None:
+        asked.append(digest)
+        raise NotFoundError("nobody has it")
+
+    early, repository = EarlyFetches(), Repository("registry.test", "lib/app")
+    early.expect(repository, {name(0): SMALL, name(1): SMALL}, fetch)
+    early.asked(repository, name(0), fetch)
+    await asyncio.sleep(0)
+    await early.aclose()
+    assert asked == [name(0), name(1)]
+
+
+async def test_few_images_are_remembered() -> None:
+    early, fetched = EarlyFetches(), []
+
+    async def fetch(digest: Digest) -> None:
+        fetched.append(digest)
+
+    many = {name(number): SMALL for number in range(AHEAD + 1)}
+    for number in range(IMAGES_MAX + 1):
+        early.expect(Repository("registry.test", f"lib/app{number}"), many, fetch)
+    await asyncio.sleep(0)
+    await early.aclose()
+    fetched.clear()
+    for number in (0, 1):
+        early.asked(Repository("registry.test", f"lib/app{number}"), name(0), fetch)
+    await asyncio.sleep(0)
+    assert fetched == [name(AHEAD)]
+    await early.aclose()

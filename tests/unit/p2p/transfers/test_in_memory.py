@@ -1,0 +1,44 @@
+"""Small objects are shared from memory for a moment, and no more of them than there is room for."""
+
+from __future__ import annotations
+
+import asyncio
+
+from mirror.core.content.source import Content, MemoryBody, Request, read_all
+from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
+from mirror.core.oci import OCI_MANIFEST, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.p2p.transfers.in_memory import BYTES_MAX, InMemory
+
+REQUEST = Request(Repository("registry.test", "lib/app"), Kind.MANIFEST, Digest.of(b"{}"))
+
+
+def content(data: bytes, start: int = 0) -> Content:
+    descriptor = Descriptor(OCI_MANIFEST, Digest.of(data), len(data))
+    return Content(descriptor, range(start, len(data)), MemoryBody(data[start:]), "upstream")
+
+
+async def test_it_is_given_whole_or_in_part_until_its_time_is_over() -> None:
+    objects: InMemory[str] = InMemory(0.05)
+    assert objects.keep("a", content(b"0123456789"))
+    parts = (None, b"0123456789", "upstream"), (ByteRange(3, 5), b"345", "in_flight"), (ByteRange(10), b"", "in_flight")
+    for part, data, source in parts:
+        found = objects.open("a", REQUEST.in_part(part))
+        assert found is not None
+        assert (found.source, await read_all(found.body, 100)) == (source, data)
+    objects.unread("a")
+    assert (found := objects.open("a", REQUEST))
+    assert found.source == "upstream"
+    await asyncio.sleep(0.1)
+    assert objects.find("a") is objects.open("a", REQUEST) is None
+
+
+async def test_parts_and_large_objects_are_not_kept_nor_more_than_there_is_room_for() -> None:
+    objects: InMemory[int] = InMemory(60)
+    assert not objects.keep(0, content(b"0123456789", start=1))
+    assert not objects.keep(0, content(bytes(IN_MEMORY_BYTES_MAX + 1)))
+    kept = [
+        objects.keep(number, content(bytes(IN_MEMORY_BYTES_MAX)))
+        for number in range(BYTES_MAX // IN_MEMORY_BYTES_MAX + 1)
+    ]
+    assert kept == [True] * (len(kept) - 1) + [False]
+    assert objects.find(0) is not None

@@ -1,0 +1,140 @@
+"""A transfer that goes on in order after pieces came: no byte is fetched twice, and none is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from mirror.compat.retired.rest import open_rest
+from mirror.core.content.chunks import GapsPiece, Piece
+from mirror.core.content.gaps import Gaps
+from mirror.core.content.piece_state import Pieces
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import Content, Request, read_all
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
+from mirror.p2p.transfers.spool import Spool
+from mirror.p2p.transfers.transfer import Transfer
+
+EACH = 100_000
+DATA = random.Random(1).randbytes(10 * EACH + 1)
+BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA), size=len(DATA))
+
+
+@dataclass
+class Registry:
+    """Gives the object in order; while it is asked, another piece comes from a peer."""
+
+    gaps: Gaps
+    asked_from: list[int] = field(default_factory=list)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        raise AssertionError("nobody asks")
+
+    async def open(self, request: Request) -> Content:
+        start = request.range.first if request.range else 0
+        self.asked_from.append(start)
+        if start:
+            await put(self.gaps, start // EACH)
+        return Content(
+            Descriptor(OCTET_STREAM, request.digest, len(DATA)), range(start, len(DATA)), InOrder(start), "upstream"
+        )
+
+
+@dataclass
+class InOrder:
+    position: int
+
+    async def pieces(self) -> AsyncGenerator[Piece, None]:
+        for start in range(self.position, len(DATA), EACH // 3):
+            await asyncio.sleep(0)
+            yield DATA[start : start + EACH // 3]
+
+    async def aclose(self) -> None:
+        """Nothing."""
+
+
+async def put(gaps: Gaps, piece: int) -> None:
+    await gaps.file.put(DATA[piece * EACH : (piece + 1) * EACH], piece * EACH)
+    gaps.pieces.add(piece)
+    gaps.ring()
+
+
+async def test_a_new_leader_asks_the_registry_for_what_it_lacks_by_then(tmp_path: Path) -> None:
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    assert file is not None
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+    for piece in (0, 1, 2, 5):
+        await put(gaps, piece)
+    registry = Registry(gaps)
+    request = replace(BLOB, gaps=gaps)
+    content = resuming(registry, request, await registry.open(request.behind_pieces()), 0)
+    assert registry.asked_from == [3 * EACH]
+    assert content.positions == range(len(DATA))
+    transfer = Transfer(content, file, lambda _: None, gaps)
+    given = await transfer.open(BLOB, verified=False)
+    assert given is not None
+    assert await read_all(given.body, len(DATA)) == DATA
+    await transfer.aclose()
+
+
+async def test_a_transfer_that_resumes_does_not_fetch_the_pieces_that_arrived_during_the_search(tmp_path):
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+
+    class NoPieces(InOrder):
+        async def pieces(self):
+            yield GapsPiece(gaps, len(DATA), failure="the leader is gone")
+            raise UnavailableError("the leader is gone")
+
+    class Search(Registry):
+        async def open(self, request):
+            for piece in range(4):
+                await put(gaps, piece)
+            return await super().open(request.behind_pieces())
+
+    search = Search(gaps)
+    content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), NoPieces(0), "peer")
+    transfer = Transfer(resuming(search, replace(BLOB, gaps=gaps), content), file, lambda _: None, gaps)
+    assert await read_all((await transfer.open(BLOB, verified=False)).body, len(DATA)) == DATA
+    assert search.asked_from == [4 * EACH]
+    await transfer.aclose()
+
+
+async def test_a_node_that_has_all_pieces_by_then_asks_for_the_last_one(tmp_path: Path) -> None:
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    assert file is not None
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+    for piece in range(gaps.pieces.count):
+        await put(gaps, piece)
+    registry = Registry(gaps)
+    content = await open_rest(registry, replace(BLOB, gaps=gaps, range=ByteRange.starting_at(EACH)))
+    assert registry.asked_from == [10 * EACH]
+    assert content.positions == range(EACH, len(DATA))
+    await file.abort()
+
+
+async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_its_own(tmp_path, monkeypatch):
+    monkeypatch.setattr("mirror.p2p.transfers.transfer.QUEUED_S", 0.01)
+    file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
+    gaps = Gaps(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+
+    class InPieces(InOrder):
+        async def pieces(self):
+            yield GapsPiece(gaps, len(DATA))
+
+    content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), InPieces(0), "peer")
+    transfer = Transfer(content, file, lambda _: None, gaps)
+    given = await transfer.open(BLOB, verified=False)
+    reading = asyncio.create_task(read_all(given.body, len(DATA)))
+    for piece in reversed(range(gaps.pieces.count)):
+        await put(gaps, piece)
+    assert await reading == DATA
+    await transfer.aclose()

@@ -1,0 +1,83 @@
+"""The only reader of a blob keeps no copy, until another node asks for it."""
+
+from __future__ import annotations
+
+from contextlib import aclosing, asynccontextmanager
+
+import pytest
+
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import read_all, read_chunks
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.p2p.transfers import relay
+from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakePeer
+from tests.unit.p2p.transfers.test_transfer import place
+
+
+@asynccontextmanager
+async def reading(here, holder, size):
+    """The only reader has so much meanwhile, and gets all the right bytes afterwards."""
+    content = resuming(holder, BLOB, await here.open(holder))
+    async with aclosing(content.body), aclosing(read_chunks(content.body)) as chunks:
+        first = [await anext(chunks) for _ in range(size // CHUNK_BYTES)]
+        assert len(here.transfers) == 0
+        yield content
+        assert b"".join(first + [chunk async for chunk in chunks]) == DATA
+
+
+@pytest.mark.parametrize("size", [0, CHUNK_BYTES, len(DATA) // 4])
+async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_connection(tmp_path, size):
+    holder = FakePeer(only_reader=True)
+    async with place(tmp_path) as here:
+        async with reading(here, holder, size) as first:
+            for _ in range(2):
+                second = await here.transfers.follow(BLOB)
+                assert await read_all(second.body, len(DATA)) == DATA
+        assert [request.slot_at for request in holder.opened] == ["", "holder"]
+        assert first.stream.came <= size + CHUNK_BYTES
+
+
+async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
+    holder = FakePeer(only_reader=True)
+    async with place(tmp_path) as here, reading(here, holder, len(DATA) // 2):
+        assert await here.transfers.follow(BLOB) is None
+    assert len(holder.opened) == 1
+
+
+async def test_a_reader_that_began_long_ago_does_not_begin_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(relay, "RESTART_S_MAX", -1)
+    async with place(tmp_path) as here, reading(here, FakePeer(only_reader=True), CHUNK_BYTES):
+        assert await here.transfers.follow(BLOB) is None
+
+
+@pytest.mark.parametrize("failure", [UnavailableError("gone"), RefusedError(401, {}, b"")])
+async def test_a_source_that_fails_the_second_time_disturbs_nobody(tmp_path, failure):
+    holder = FakePeer(only_reader=True)
+    async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES):
+        holder.failures.append(failure)
+        assert await here.transfers.follow(BLOB) is None
+
+
+async def test_without_room_in_the_spool_the_reader_goes_on_and_tries_once(tmp_path):
+    holder = FakePeer(only_reader=True)
+    async with place(tmp_path, 0) as here, reading(here, holder, CHUNK_BYTES):
+        assert [await here.transfers.follow(BLOB) for _ in range(2)] == [None, None]
+    assert len(holder.opened) == holder.closed == 2
+
+
+async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
+    holder = FakePeer(only_reader=True)
+    async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES) as first:
+        holder.name = "another"
+        await (await here.transfers.follow(BLOB)).body.aclose()
+    assert first.givers == ["holder", "another"]
+
+
+async def test_a_reader_that_paused_until_the_transfer_ended_may_ask_the_holder_again(tmp_path):
+    async with place(tmp_path) as here:
+        holder = FakePeer(only_reader=True)
+        first = resuming(holder, BLOB, await here.open(holder))
+        await (await here.transfers.follow(BLOB)).body.aclose()
+        here.transfers.end_unread(BLOB.repository.registry, [BLOB.digest])
+        assert await read_all(first.body, len(DATA)) == DATA
+        assert [request.left_out for request in holder.opened] == [frozenset()] * 3

@@ -1,0 +1,215 @@
+"""Nodes that are told to fetch images, and followed; questions and answers between members."""
+
+from __future__ import annotations
+
+import asyncio
+
+import orjson
+import pytest
+
+from gossip import Member, UnansweredError
+from gossip.wire.messages import QUESTION_BYTES_MAX
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.prefetch import cluster_wide as rollout_module
+from mirror.prefetch.cluster_wide import KEEPS_OLD_BUILD, LACKS_NEW_BUILD, TOO_OLD, Rollout, Rollouts
+from mirror.prefetch.jobs import WISHES_MAX, Source, State, Wish, Wishes
+from mirror.prefetch.messages import WORD, answer_members, read_reports, write_question
+from tests.waiting import until
+
+IMAGE = "registry.test/lib/app:v1"
+
+
+def member(name, **attributes):
+    return Member(name, (1, 1), "127.0.0.1", 1, 2, attributes=attributes or {PLATFORM: "linux/amd64"})
+
+
+class Nodes:
+    """Other nodes, which answer as agents do; `work` is what they do between two questions."""
+
+    def __init__(self, *names):
+        self.wishes = {name: Wishes(lambda: 0.0) for name in names}
+        self.pushed = {name: {} for name in (*names, "leader")}
+        self.silent = set()
+        self.most = 0
+
+    async def ask(self, name, payload, _timeout_s):
+        if name in self.silent:
+            raise UnansweredError("it is silent")
+        answer = answer_members(self.wishes[name], lambda *_: b"", self.pushed[name].get)("leader", payload)
+        self.most = max(self.most, sum(each.open() > 0 for each in self.wishes.values()))
+        return answer
+
+    def rollout(self, *members, at_once=100, timeout_s=5.0, images=(IMAGE,)):
+        members = members or [member(name) for name in self.wishes]
+        return Rollout(
+            self.ask, images, members, at_once=at_once, timeout_s=timeout_s, pushed=self.pushed["leader"].get
+        )
+
+
+@pytest.fixture(autouse=True)
+def short_turns(monkeypatch):
+    monkeypatch.setattr(rollout_module, "TURN_S", 0.01)
+
+
+def states(rollout):
+    return {node["name"]: (node["state"], node["reason"]) for node in rollout.view()["nodes"]}
+
+
+async def work(nodes, do):
+    while True:
+        await asyncio.sleep(0.005)
+        for name, wishes in nodes.wishes.items():
+            if status := wishes.next():
+                do(name, wishes, status.image)
+
+
+async def led(nodes, rollout, do):
+    working = asyncio.create_task(work(nodes, do))
+    await rollout.run()
+    working.cancel()
+    return states(rollout)
+
+
+async def test_all_nodes_are_told_and_followed_to_the_end():
+    nodes = Nodes("a", "b", "c")
+
+    def do(name, wishes, image):
+        if name == "a":
+            wishes.ends(image)
+        elif name == "b":
+            wishes.ends(image, seconds=1.5)
+        else:
+            wishes.fails(image, "the disk is full")
+
+    rollout = nodes.rollout()
+    found = await led(nodes, rollout, do)
+    assert found == {"a": ("done", ""), "b": ("done", ""), "c": ("failed", "the disk is full")}
+    assert [node["present"] for node in rollout.view()["nodes"]] == [True, False, False]
+
+
+async def test_no_more_nodes_than_wanted_work_at_a_time():
+    nodes = Nodes(*"abcdef")
+    found = await led(nodes, nodes.rollout(at_once=2), lambda _, wishes, image: wishes.ends(image, seconds=1))
+    assert {state for state, _ in found.values()} == {"done"}
+    assert nodes.most <= 2
+
+
+async def test_an_older_agent_is_named_and_not_asked():
+    nodes = Nodes("new")
+    rollout = nodes.rollout(member("new"), member("old", peer_port="1"))
+    found = await led(nodes, rollout, lambda _, wishes, image: wishes.ends(image))
+    assert found == {"new": ("done", ""), "old": ("failed", TOO_OLD)}
+
+
+async def test_who_is_late_is_named_with_the_reason():
+    nodes = Nodes("busy", "silent", "slow")
+    nodes.silent.add("silent")
+
+    def do(name, wishes, image):
+        if name == "busy":
+            wishes.waits(image, "a pod pulls an image")
+        else:
+            wishes.pulls(image)
+            wishes.progress(image, 10, 40)
+
+    found = await led(nodes, nodes.rollout(timeout_s=0.3), do)
+    assert found == {
+        "busy": ("late", "a pod pulls an image"),
+        "silent": ("late", "it does not answer"),
+        "slow": ("late", "25 % have come"),
+    }
+
+
+async def test_a_node_whose_agent_restarts_is_told_again():
+    nodes = Nodes("a")
+    restarted = []
+
+    def do(name, wishes, image):
+        if restarted:
+            wishes.ends(image, seconds=1)
+        else:
+            restarted.append(name)
+            nodes.wishes[name] = Wishes(lambda: 0.0)
+
+    assert await led(nodes, nodes.rollout(), do) == {"a": ("done", "")}
+    assert restarted
+
+
+async def test_an_agent_leads_only_so_many():
+    nodes = Nodes("a")
+    rollouts = Rollouts()
+    for _ in range(rollout_module.RUNNING_MAX):
+        rollouts.start(nodes.rollout())
+    with pytest.raises(ValueError, match="wait"):
+        rollouts.start(nodes.rollout())
+
+
+def test_a_full_queue_is_an_answer():
+    wishes = Wishes(lambda: 0.0)
+    for number in range(WISHES_MAX):
+        wishes.add(Wish(f"registry.test/app:{number}", Source.JOIN))
+    answer = answer_members(wishes, lambda *_: b"")("leader", write_question([IMAGE], wish=True))
+    assert [(each.state, "64" in each.reason) for each in read_reports(answer)] == [(State.FAILED, True)]
+
+
+def test_the_longest_answer_fits_into_a_message():
+    wishes = Wishes(lambda: 0.0)
+    for number in range(WISHES_MAX):
+        for source in (Source.JOIN, Source.CONFIGURED):
+            image = f"{'r' * 60}.test/{'n' * 250}:{'t' * 120}{source.name[0]}{number}"
+            wishes.add(Wish(image, source))
+            wishes.fails(image, "\x00\U0001f40c" * 10_000)
+    answer = answer_members(wishes, lambda *_: b"")("leader", write_question([], wish=False))
+    assert len(answer) < QUESTION_BYTES_MAX
+    assert len(read_reports(answer)) == WISHES_MAX
+
+
+def test_other_questions_are_for_others():
+    answer = answer_members(Wishes(lambda: 0.0), lambda who, what: who.encode() + what)
+    assert answer("a", b'["claim"]') == b'a["claim"]'
+
+
+@pytest.mark.parametrize(
+    "question", [b"", b"1", b"[]", b"{}", b'{"images": 1}', b'{"images": ["A B"]}', b'{"images": ["a"], "wish": 1']
+)
+def test_nonsense_is_no_question_and_wishes_for_nothing(question):
+    wishes = Wishes(lambda: 0.0)
+    with pytest.raises(ValueError):  # noqa: PT011 (any is what gossip expects)
+        answer_members(wishes, lambda *_: b"")("leader", WORD + question)
+    assert not wishes.all()
+
+
+@pytest.mark.parametrize(
+    "report",
+    [1, {}, {"image": IMAGE}, {"image": IMAGE, "state": "new"}, {"image": IMAGE, "state": "done", "bytes_done": -1}],
+)
+def test_nonsense_is_no_answer(report):
+    with pytest.raises(ValueError):  # noqa: PT011
+        read_reports(orjson.dumps([report]))
+
+
+async def test_a_node_counts_for_a_pushed_tag_only_if_it_pulled_the_last_push():
+    nodes = Nodes("informed", "delayed", "cut off", "pulling", "old")
+    for name, pushed in nodes.pushed.items():
+        pushed[IMAGE] = "first" if name in {"delayed", "cut off"} else "second"
+    nodes.wishes["pulling"].add(Wish(IMAGE, Source.COMMAND))
+    nodes.wishes["pulling"].pulls(IMAGE)
+    pulled, ask = {}, nodes.ask
+
+    async def ask_and_go_on(name, *arguments):
+        answer, wishes = await ask(name, *arguments), nodes.wishes[name]
+        if wishes.next():
+            pulled[name] = nodes.pushed[name][IMAGE]
+        wishes.ends(IMAGE, seconds=None if name == "old" else 1.0)
+        if name == "delayed":
+            nodes.pushed[name][IMAGE] = "second"
+        return answer
+
+    nodes.ask = ask_and_go_on
+    rollout = nodes.rollout(timeout_s=60.0)
+    running = asyncio.create_task(rollout.run())
+    await until(lambda: sum(state in {"done", "failed"} for state, _ in states(rollout).values()) >= 4)
+    running.cancel()
+    done = dict.fromkeys(("informed", "delayed", "pulling"), ("done", ""))
+    assert states(rollout) == done | {"cut off": ("working", LACKS_NEW_BUILD), "old": ("failed", KEEPS_OLD_BUILD)}
+    assert [pulled.get(name) for name in done] == ["second"] * 3

@@ -1,0 +1,126 @@
+"""The queue of images that are wanted on a node."""
+
+from __future__ import annotations
+
+import pytest
+
+from mirror.core.oci import InvalidReferenceError, image_name
+from mirror.prefetch.jobs import (
+    CONFIGURED_MAX,
+    ENDED_MAX,
+    RETRIES_S,
+    WISHES_MAX,
+    Source,
+    State,
+    Wish,
+    Wishes,
+)
+
+
+@pytest.fixture
+def wishes(clock):
+    return Wishes(clock)
+
+
+def test_a_name_is_written_in_full():
+    assert image_name("nginx") == "docker.io/library/nginx:latest"
+    digest = "sha256:" + "a" * 64
+    assert image_name(f"quay.io/team/app:1@{digest}") == f"quay.io/team/app@{digest}"
+    with pytest.raises(InvalidReferenceError):
+        image_name("a b")
+
+
+def test_a_command_is_served_before_what_came_earlier(wishes, clock):
+    for source in (Source.COPIES, Source.CONFIGURED, Source.JOIN, Source.COMMAND):
+        clock.now += 1
+        wishes.add(Wish(source.value, source))
+    served = []
+    while status := wishes.next():
+        served.append(status.image)
+        wishes.pulls(status.image)
+    assert served == ["command", "join", "configured", "copies"]
+
+
+def test_wishes_for_one_image_are_one_pull(wishes):
+    woken = []
+    wishes.woken = lambda: woken.append(1)
+    assert wishes.add(Wish("a", Source.JOIN))
+    wishes.pulls("a")
+    assert wishes.add(Wish("a", Source.COMMAND))
+    assert wishes.next() is None
+    assert [(each.state, each.sources) for each in wishes.all()] == [(State.PULLING, {Source.JOIN, Source.COMMAND})]
+    assert len(woken) == 2
+
+
+def test_a_refused_image_is_tried_again_after_longer_and_longer_pauses(wishes, clock):
+    wishes.add(Wish("a", Source.CONFIGURED))
+    for pause in (*RETRIES_S, RETRIES_S[-1]):
+        assert wishes.next().image == "a"
+        wishes.fails("a", "no such tag")
+        wishes.add(Wish("a", Source.CONFIGURED))  # as at each look at the configuration
+        assert wishes.get("a").reason == "no such tag"
+        assert wishes.next_in_s() == pause
+        clock.now += pause - 1
+        assert wishes.next() is None
+        clock.now += 1
+
+
+def test_a_command_is_told_once_and_may_ask_again_at_once(wishes):
+    wishes.add(Wish("a", Source.COMMAND))
+    wishes.fails("a", "no such tag")
+    assert wishes.next_in_s() is None
+    assert wishes.get("a").ended
+    wishes.add(Wish("a", Source.COMMAND))
+    assert wishes.next().image == "a"
+
+
+def test_credentials_are_used_only_for_commands_and_the_configuration(wishes):
+    for source in Source:
+        wishes.add(Wish(source.value, source))
+    assert [each.image for each in wishes.all() if each.with_credentials] == ["command", "configured"]
+    wishes.ends("command")
+    wishes.add(Wish("command", Source.JOIN))
+    assert not wishes.get("command").with_credentials, "the command's permission ended with it"
+
+
+def test_a_full_queue_refuses_and_has_room_when_something_ended(wishes):
+    assert all(wishes.add(Wish(f"i{number}", Source.JOIN)) for number in range(WISHES_MAX))
+    assert not wishes.add(Wish("more", Source.COMMAND))
+    assert wishes.add(Wish("i3", Source.JOIN)), "it is in the queue already"
+    wishes.ends("i0", seconds=2.0)
+    assert wishes.add(Wish("more", Source.COMMAND))
+    assert all(wishes.add(Wish(f"c{number}", Source.CONFIGURED)) for number in range(CONFIGURED_MAX))
+    assert not wishes.add(Wish("one more", Source.CONFIGURED))
+
+
+def test_what_ended_is_remembered_for_a_while_and_what_is_configured_always(wishes, clock):
+    wishes.add(Wish("configured", Source.CONFIGURED))
+    wishes.ends("configured")
+    for number in range(2 * ENDED_MAX):
+        clock.now += 1
+        wishes.add(Wish(f"i{number}", Source.COMMAND))
+        wishes.ends(f"i{number}")
+    assert [each.image for each in wishes.all()] == [
+        "configured",
+        *(f"i{number}" for number in range(ENDED_MAX, 2 * ENDED_MAX)),
+    ]
+
+
+def test_what_is_wanted_no_more_is_not_pulled(wishes):
+    wishes.add(Wish("a", Source.CONFIGURED))
+    wishes.add(Wish("a", Source.COPIES))
+    wishes.withdraw(Wish("a", Source.CONFIGURED))
+    assert wishes.next().sources == {Source.COPIES}
+    wishes.withdraw(Wish("a", Source.COPIES))
+    assert wishes.next() is None
+    assert not wishes.all()
+
+
+def test_it_is_settled_when_everything_has_ended_well_or_not(wishes):
+    wishes.add(Wish("a", Source.JOIN))
+    wishes.add(Wish("b", Source.JOIN))
+    wishes.add(Wish("c", Source.COPIES))
+    wishes.ends("a")
+    assert not wishes.is_settled(Source.JOIN)
+    wishes.fails("b", "the registry refuses it")
+    assert wishes.is_settled(Source.JOIN)

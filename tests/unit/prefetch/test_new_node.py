@@ -1,0 +1,77 @@
+"""What a new node fetches before it takes pods."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip import Member
+from gossip.state.or_set import Epoch
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.keys import Use
+from mirror.prefetch.new_node import ALONE_S, TELLING_S, Hearing, alike, most_used
+
+OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
+
+
+def member(name: str, zone: str = "a", platform: str = "linux/amd64") -> Member:
+    return Member(name, Epoch(1, 1), "10.0.0.1", 1, 2, zone, {PLATFORM: platform} if platform else {})
+
+
+def image(name: str, digest: Digest = OLD) -> Use:
+    return Use(f"registry.test/{name}:v1", digest)
+
+
+NODES = [member(f"node-{number}") for number in range(5)]
+
+
+def test_the_most_used_images_come_first_and_rare_ones_not_at_all() -> None:
+    used = {image("rare"): NODES[:3], image("four"): NODES[:4], image("all"): NODES, image("also"): NODES[1:]}
+    assert most_used(used, NODES, 80) == [image(name).image for name in ("all", "also", "four")]
+    assert most_used(used, [], 80) == []
+
+
+def test_a_tag_that_moved_is_one_image() -> None:
+    assert most_used({image("app", OLD): NODES[:2], image("app", NEW): NODES[2:4]}, NODES, 80) == [image("app").image]
+
+
+@given(st.dictionaries(st.sampled_from("abcdef"), st.sets(st.sampled_from(range(5)))), st.integers(1, 100))
+def test_just_what_enough_of_them_use_is_fetched(users: dict[str, set[int]], percent: int) -> None:
+    used = {image(name): [NODES[number] for number in who] for name, who in users.items() if who}
+    wanted = most_used(used, NODES, percent)
+    assert set(wanted) == {image(name).image for name, who in users.items() if who and len(who) / 5 >= percent / 100}
+    counts = [len(next(who for use, who in used.items() if use.image == name)) for name in wanted]
+    assert counts == sorted(counts, reverse=True)
+
+
+def test_nodes_of_the_same_zone_and_platform_count_that_are_not_new_themselves() -> None:
+    me, near, far, arm, new = (
+        member("me"),
+        member("near"),
+        member("far", "b"),
+        member("arm", platform="linux/arm64"),
+        member("new"),
+    )
+    assert alike(me, [near, far, arm, new], [new]) == [near]
+    assert alike(me, [far, arm], []) == [far], "the first of its zone looks at others"
+    assert alike(me, [new, far], [new, far]) == [new], "when all restarted, all count"
+    assert alike(me, [arm], []) == []
+
+
+def test_a_node_decides_when_the_others_have_told_what_they_use() -> None:
+    hearing = Hearing(100.0)
+    assert not hearing.is_over(101, [], [], behind=False)
+    old_agent = member("old", platform="")
+    assert not hearing.is_over(102, [*NODES, old_agent], NODES, behind=True)
+    assert not hearing.is_over(103, [*NODES, old_agent], NODES[1:], behind=False)
+    assert hearing.is_over(103, [*NODES, old_agent], NODES, behind=False), (
+        "an agent of an earlier release tells nothing"
+    )
+    assert hearing.is_over(102 + TELLING_S, NODES, [], behind=True), "it does not wait for ever"
+
+
+def test_the_first_node_of_a_cluster_has_nothing_to_wait_for() -> None:
+    hearing = Hearing(100.0)
+    assert not hearing.is_over(99 + ALONE_S, [], [], behind=False)
+    assert hearing.is_over(100 + ALONE_S, [], [], behind=False)

@@ -1,0 +1,403 @@
+"""The last known image is served only if the registry is down for the runtime too."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from dataclasses import dataclass, field, replace
+
+import pytest
+
+from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.core.oci import Tag
+from mirror.core.registry_state import State
+from mirror.p2p.cluster.keys import Known
+from mirror.pull.authorization import Authorization
+from mirror.pull.outages.detection import RECHECK_S, Outages
+from mirror.pull.outages.token_servers import TokenServers
+from mirror.pull.outages.verdict import Result
+from mirror.pull.outages.waiting import SILENT_BUDGET_S
+from mirror.pull.policy import Authorize, Policy, Refused, RegistryPolicy, Unreachable
+from mirror.pull.tag_resolution import BUDGET_S, Tags
+from mirror.upstream.connecting import ConnectError
+from mirror.upstream.endpoints import RuntimeTls
+from mirror.upstream.error_responses import OutageError, TokenServerError
+from mirror.upstream.health import LATELY_S, Condition
+from mirror.upstream.urls import Url
+from tests.gating import Alone, Heard
+from tests.simulated_time import run
+from tests.unit.pull.test_tag_resolution import NEW, OLD, REPOSITORY, V1, Objects
+
+NEVER = 1000.0
+
+
+def caused_by(cause: Exception) -> OutageError:
+    error = OutageError("no answer")
+    error.__cause__ = cause
+    return error
+
+
+def rejected_certificate(code: int) -> OutageError:
+    cause = ssl.SSLCertVerificationError()
+    cause.verify_code = code
+    return caused_by(cause)
+
+
+REFUSED, TIMED_OUT = (
+    caused_by(ConnectError(Url.parse("https://r.test").origin, ConnectionRefusedError())),
+    caused_by(TimeoutError()),
+)
+EOF = caused_by(ConnectionResetError())
+UNKNOWN_CA, EXPIRED = rejected_certificate(20), rejected_certificate(10)
+STATUS_503 = OutageError("503", 1.5)
+
+
+@dataclass
+class Machine:
+    """The agent's requests end in `failure` after `agent_s`, and the runtime's probe in `runtime` after `runtime_s`."""
+
+    failure: UnavailableError | None = REFUSED
+    runtime: Result = Result.ANSWERED
+    agent_s: float = 0.01
+    runtime_s: float = 0.1
+    answers_probe: bool = False
+    """Whether the registry answers the agent's request for a tag that does not exist, whatever `failure` is."""
+    pulled_directly: bool = False
+    mirror_is_up: bool = False
+    mirror_is_untrusted: bool = False
+    tls: RuntimeTls = RuntimeTls()
+    probes: list = field(default_factory=list)
+
+    def start(self, **rules: object) -> None:
+        policy = Policy({REPOSITORY.registry: RegistryPolicy(**rules)})
+        self.condition = Condition(asyncio.get_running_loop().time)
+        self.heard = Heard({Tag("v1"): Known(OLD, 1)})
+        self.outages = Outages(self, self, lambda *_: self.pulled_directly)
+        self.authorization = Authorization(self, lambda: policy, clock=lambda: 9.0, key=b"k", outages=self.outages)
+        self.token_servers = TokenServers(self, self.outages, lambda: policy)
+        self.tags = Tags(
+            Objects(),
+            Alone(self),
+            self.authorization,
+            self.heard,
+            lambda: policy,
+            remember=self.heard.remember,
+            clock=lambda: 9.0,
+            outages=self.outages,
+            token_servers=self.token_servers,
+        )
+
+    async def resolve(self, request):
+        if self.mirror_is_up:
+            self.condition.mirror_refused(REPOSITORY.registry, 404)
+        if self.mirror_is_untrusted:
+            self.condition.mirror_untrusted(REPOSITORY.registry, "the certificate is not trusted")
+        await asyncio.sleep(self.agent_s)
+        if self.failure:
+            raise self.failure
+        return await Objects().resolve(request.by_digest(NEW))
+
+    authorize = resolve
+
+    def probe_url(self, repository, tag):
+        return f"https://{repository}/{tag}"
+
+    async def probe(self, repository, tag):
+        is_answered = self.answers_probe or not self.failure
+        await asyncio.sleep(0.01 if is_answered else min(self.agent_s, 6))
+        if is_answered:
+            self.condition.reached(repository.registry)
+        return None if is_answered else self.failure
+
+    def runtime_tls(self, registry):
+        return self.tls
+
+    async def ask(self, probe, url):
+        self.probes.append(probe)
+        probe.has_begun, probe.prefers_status = True, True
+        await asyncio.sleep(self.runtime_s)
+        return self.runtime
+
+    async def pull(self):
+        """The digest that the agent serves, or None if it leaves the tag to the runtime; and the time that took."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
+        try:
+            digest = (await self.tags.resolve(V1)).digest
+        except UnavailableError:
+            digest = None
+        return digest, loop.time() - begun_at
+
+
+def play(machine: Machine, scene=Machine.pull, **rules: object):
+    async def started():
+        machine.start(**rules)
+        return await scene(machine)
+
+    return run(started())
+
+
+NO_OUTAGE = {
+    "only the runtime has a proxy": Machine(),
+    "the machine is busy": Machine(agent_s=1.5, runtime_s=3),
+    "and that proxy is slow": Machine(runtime_s=4),
+    "a firewall drops the agent's packets": Machine(TIMED_OUT, agent_s=5.5, runtime_s=3),
+    "the agent's name server is silent": Machine(TIMED_OUT, agent_s=0.9, runtime_s=0.7),
+    "the agent's proxy answers 503": Machine(STATUS_503),
+    "the runtime has a CA for this registry alone": Machine(runtime=Result.LISTENING),
+    "the agent cannot see that CA": Machine(UNKNOWN_CA, Result.LISTENING),
+    "podman may have the CA": Machine(UNKNOWN_CA, Result.UNKNOWN),
+    "podman may see the CA's file": Machine(caused_by(FileNotFoundError()), Result.UNKNOWN),
+    "only a mirror is allowed, and the agent lacks its CA": Machine(runtime=Result.FAILED, mirror_is_untrusted=True),
+    "the same behind a firewall that drops": Machine(TIMED_OUT, agent_s=5.5, runtime_s=NEVER, mirror_is_untrusted=True),
+    "nerdctl has pulled without the agent": Machine(runtime=Result.UNKNOWN, pulled_directly=True),
+}
+OUTAGE = {
+    "both are refused": Machine(runtime=Result.FAILED),
+    "even after a pull without the agent": Machine(runtime=Result.FAILED, pulled_directly=True),
+    "all packets are lost": Machine(TIMED_OUT, agent_s=NEVER, runtime_s=NEVER),
+    "the same under podman": Machine(TIMED_OUT, Result.UNKNOWN, agent_s=NEVER),
+    "name servers are silent": Machine(TIMED_OUT, agent_s=0.9, runtime_s=NEVER),
+    "both get 503": Machine(STATUS_503, Result.FAILED),
+    "both get 503 behind a custom CA": Machine(STATUS_503, Result.LISTENING),
+    "503 behind a gateway that still asks for a login": Machine(STATUS_503, answers_probe=True),
+    "a hang behind such a gateway": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
+    "an air gap with a mirror that lacks the tag": Machine(mirror_is_up=True),
+    "the certificate has expired": Machine(EXPIRED, Result.UNKNOWN),
+    "only pulls with credentials end in EOF": Machine(EOF, answers_probe=True),
+    "EOF behind a custom CA": Machine(EOF, Result.LISTENING),
+    "an ingress shows its default certificate": Machine(UNKNOWN_CA, Result.LISTENING, tls=RuntimeTls(is_custom=False)),
+    "the same in place of a custom CA's": Machine(UNKNOWN_CA, Result.LISTENING, tls=RuntimeTls(is_shared=True)),
+    "podman is refused": Machine(runtime=Result.UNKNOWN),
+}
+
+
+@pytest.mark.parametrize("name", NO_OUTAGE)
+def test_the_tag_is_left_to_the_runtime_when(name: str) -> None:
+    assert play(NO_OUTAGE[name])[0] is None
+
+
+@pytest.mark.parametrize("name", OUTAGE)
+def test_an_outage_is_served_at_most_a_second_later_and_then_without_a_wait(name: str) -> None:
+    async def scene(machine: Machine) -> None:
+        digest, seconds = await machine.pull()
+        assert digest == OLD
+        assert seconds < min(machine.agent_s, BUDGET_S) + 1
+        await asyncio.sleep(2)
+        if machine.agent_s < BUDGET_S:  # as `mirror.upstream.dns` does
+            machine.agent_s = 0.01
+        digest, seconds = await machine.pull()
+        assert digest == OLD
+        assert seconds < SILENT_BUDGET_S + 0.02
+        await asyncio.sleep(20)
+        assert not machine.condition.cut_off
+
+    play(OUTAGE[name], scene)
+
+
+def test_a_check_from_just_before_the_agent_was_cut_off_does_not_count() -> None:
+    async def scene(machine: Machine) -> None:
+        machine.outages.diagnose(REPOSITORY, EOF)
+        await asyncio.sleep(0.5)
+        machine.failure = STATUS_503
+        assert (await machine.pull())[0] is None
+
+    play(Machine(None), scene)
+
+
+def test_a_rate_limit_is_not_checked() -> None:
+    machine = Machine(OverQuotaError("429", 60))
+    assert (play(machine)[0], machine.probes) == (OLD, [])
+
+
+def test_a_registry_that_answers_is_not_checked() -> None:
+    machine = Machine(None, agent_s=1.5)
+    assert (play(machine)[0], machine.probes) == (NEW, [])
+
+
+def test_the_runtime_is_not_sent_to_an_address_that_the_agent_refuses_unless_the_tag_is_known() -> None:
+    async def scene(machine: Machine) -> None:
+        machine.heard.tags.clear()
+        await machine.pull()
+        await asyncio.sleep(1)
+        assert machine.probes == []
+
+    play(Machine(caused_by(PermissionError())), scene)
+
+
+def test_pulls_at_the_same_time_share_one_check() -> None:
+    async def scene(machine: Machine) -> None:
+        await asyncio.gather(*(machine.pull() for _ in range(50)))
+        assert len(machine.probes) == 1
+
+    play(Machine(), scene)
+
+
+def test_being_cut_off_is_logged_once_and_can_begin_and_end_at_any_time(caplog: pytest.LogCaptureFixture) -> None:
+    async def scene(machine: Machine) -> None:
+        async def pull_and_settle():
+            digest, _ = await machine.pull()
+            await asyncio.sleep(2)
+            return digest, bool(machine.condition.cut_off)
+
+        assert await pull_and_settle() == (OLD, False)
+        machine.runtime = Result.ANSWERED
+        assert [await pull_and_settle() for _ in range(3)] == [(None, True)] * 3
+        assert caplog.text.count("but the agent does not") == 1
+        machine.runtime = Result.FAILED
+        assert await pull_and_settle() == (OLD, False)
+        machine.runtime = Result.ANSWERED
+        machine.heard.tags.clear()
+        assert await pull_and_settle() == (None, True), "a tag that nobody knows shows it too"
+        machine.failure = None
+        await asyncio.sleep(RECHECK_S)
+        assert not machine.condition.cut_off, "it ends without a pull"
+
+    play(Machine(runtime=Result.FAILED), scene)
+
+
+def test_an_agent_that_is_cut_off_does_not_open_a_protected_registry() -> None:
+    async def scene(machine: Machine) -> None:
+        assert (await machine.pull())[0] is None
+        with pytest.raises(UnavailableError):
+            await machine.authorization.check(V1.by_digest(OLD))
+        machine.runtime = Result.FAILED
+        await asyncio.sleep(2)
+        await machine.authorization.check(V1.by_digest(OLD))
+
+    play(Machine(), scene, authorize=Authorize.UPSTREAM, unreachable=Unreachable.OPEN)
+
+
+def test_a_request_that_failed_once_is_repeated() -> None:
+    async def scene(machine: Machine):
+        asyncio.get_running_loop().call_later(0.015, setattr, machine, "failure", None)
+        return await machine.pull()
+
+    assert play(Machine(EOF, answers_probe=True), scene)[0] == NEW
+
+
+def test_probes_get_rarer_as_an_outage_lasts_and_the_next_failure_is_checked_at_once() -> None:
+    async def scene(machine: Machine) -> None:
+        for _ in range(360):
+            assert (await machine.pull())[0] == OLD
+            await asyncio.sleep(10)
+        assert len(machine.probes) < 20
+        machine.failure = None
+        assert (await machine.pull())[0] == NEW
+        machine.failure, machine.runtime = REFUSED, Result.ANSWERED
+        assert (await machine.pull())[0] is None
+
+    play(Machine(runtime=Result.FAILED), scene)
+
+
+def test_a_slow_registry_is_probed_once() -> None:
+    async def scene(machine: Machine) -> None:
+        assert [(await machine.pull())[0] for _ in range(10)] == [NEW] * 10
+        assert len(machine.probes) == 1
+
+    play(Machine(None, agent_s=3, runtime_s=9), scene)
+
+
+@pytest.mark.parametrize(("failure", "state"), [(None, State.UP), (REFUSED, None)])
+def test_without_pulls_an_outage_ends_or_expires(failure, state) -> None:
+    async def scene(machine: Machine) -> None:
+        await machine.pull()
+        assert machine.condition.status(REPOSITORY.registry).state is State.DOWN
+        machine.failure = failure
+        await asyncio.sleep(LATELY_S + 1)
+        assert getattr(machine.condition.status(REPOSITORY.registry), "state", None) is state
+
+    play(Machine(runtime=Result.FAILED), scene)
+
+
+CHALLENGE = RefusedError(401, (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),))
+TOKEN_503 = TokenServerError("503", 1.5)
+
+
+@dataclass
+class WithTokens(Machine):
+    """The registry sends a challenge. The agent's request for a token ends in `token_failure` after `token_s`."""
+
+    failure: Exception = field(default_factory=lambda: CHALLENGE)
+    token_failure: Exception | None = None
+    token_s: float = 0.01
+    token_requests: int = 0
+
+    async def try_token(self, registry, challenge):
+        self.token_requests += 1
+        await asyncio.sleep(self.token_s)
+        if self.token_failure:
+            raise self.token_failure
+
+    async def probe(self, repository, tag):
+        await asyncio.sleep(self.token_s)
+        return self.token_failure
+
+    async def greet(self, registry, authorization):
+        raise self.failure
+
+    async def pull(self, request=V1):
+        """The digest or the status that the client gets, and the time that took."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
+        try:
+            answer = (await self.tags.resolve(request)).digest
+        except RefusedError as refusal:
+            answer = refusal.status
+        return answer, loop.time() - begun_at
+
+
+@pytest.mark.parametrize(
+    ("machine", "answer", "first_s"),
+    [
+        (WithTokens(token_failure=TOKEN_503, runtime=Result.FAILED), OLD, 0.2),
+        (WithTokens(token_failure=TOKEN_503, runtime=Result.UNKNOWN), OLD, 0.2),
+        (WithTokens(token_s=NEVER, runtime_s=NEVER), OLD, BUDGET_S + 1),
+        (WithTokens(token_failure=TOKEN_503), 401, 0.2),
+        (WithTokens(token_s=NEVER), 401, 1),
+        (WithTokens(token_failure=RefusedError(403)), 401, 0.2),
+    ],
+)
+def test_a_token_server_is_down_only_if_it_fails_the_runtime_too_and_no_pull_waits_twice(machine, answer, first_s):
+    async def scene(machine: WithTokens) -> None:
+        for seconds_max in (first_s, *[SILENT_BUDGET_S + 0.02] * 20):
+            pulled, seconds = await machine.pull()
+            assert (pulled, seconds < seconds_max) == (answer, True)
+            await asyncio.sleep(2)
+        assert len(machine.probes) < 8
+        assert not machine.condition.cut_off
+        if answer == OLD:
+            await machine.token_servers.greet(REPOSITORY.registry, None)
+        else:
+            with pytest.raises(RefusedError):
+                await machine.token_servers.greet(REPOSITORY.registry, None)
+
+    play(machine, scene)
+
+
+def test_a_healthy_pull_costs_one_token_request_and_only_the_first_waits_for_it() -> None:
+    async def scene(machine: WithTokens) -> None:
+        assert [(await machine.pull())[1] for _ in range(3)] == pytest.approx([0.6, 0.3, 0.3], abs=0.01)
+        assert (machine.token_requests, machine.probes) == (3, [])
+
+    play(WithTokens(agent_s=0.3, token_s=0.3), scene)
+
+
+def test_a_slow_token_server_is_no_outage() -> None:
+    assert play(WithTokens(token_s=4, runtime_s=8), WithTokens.pull)[0] == 401
+
+
+@pytest.mark.parametrize(
+    ("failures", "authorization"),
+    [({}, "Bearer token"), ({"failure": RefusedError(403)}, None), ({"token_failure": RefusedError(401)}, None)],
+)
+def test_a_refusal_stays_one_without_the_rule_and_for_a_protected_registry(failures, authorization, caplog) -> None:
+    def pull(**rules):
+        machine = WithTokens(**failures)
+        machine.token_for_anybody = machine.try_token
+        return play(machine, lambda _: machine.pull(replace(V1, authorization=authorization)), **rules)[0]
+
+    assert pull() in {401, 403}
+    assert pull(refused=Refused.KEEP, authorize=Authorize.UPSTREAM) in {401, 403}
+    assert pull(refused=Refused.KEEP) == OLD
+    assert 'because of refused = "keep"' in caplog.text

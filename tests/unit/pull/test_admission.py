@@ -1,0 +1,149 @@
+"""What policy keeps out never reaches the sources; a password that was refused is not asked for again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+import pytest
+
+from mirror.core.content.listings import Listing, ListingRequest
+from mirror.core.content.source import Content, MemoryBody, Request, read_all
+from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
+from mirror.p2p.cluster.protection import Protection
+from mirror.pull.admission import Switched
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy
+from mirror.upstream.challenge import Challenge
+from tests.gating import gated
+
+DATA = b"a manifest"
+DIGEST = Digest.of(DATA)
+REPOSITORY = Repository("registry.test", "lib/app")
+BY_DIGEST = Request(REPOSITORY, Kind.MANIFEST, DIGEST)
+BY_TAG = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"))
+CHALLENGE = (("WWW-Authenticate", 'Basic realm="x"'), ("Content-Type", "application/json"))
+
+
+@dataclass
+class Everything:
+    """All sources in one, and the registry."""
+
+    refusal: RefusedError | None = None
+    asked: list[Request | ListingRequest] = field(default_factory=list)
+
+    async def resolve(self, request: Request) -> Descriptor:
+        self.asked.append(request)
+        if self.refusal:
+            raise self.refusal
+        return Descriptor("m/t", DIGEST, len(DATA))
+
+    authorize = resolve
+
+    async def open(self, request: Request) -> Content:
+        self.asked.append(request)
+        return Content(Descriptor(OCTET_STREAM, request.digest, len(DATA)), range(len(DATA)), MemoryBody(DATA), "store")
+
+    def at_hand(self, request: Request) -> Content | None:
+        self.asked.append(request)
+        return Content(Descriptor("m/t", request.digest, len(DATA)), range(len(DATA)), MemoryBody(DATA), "store")
+
+    async def list(self, request: ListingRequest) -> Listing:
+        self.asked.append(request)
+        if self.refusal:
+            raise self.refusal
+        return Listing("application/json", b"{}")
+
+    async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
+        raise UnavailableError("no token")
+
+
+async def test_by_tag_or_by_digest_the_object_is_opened_by_digest() -> None:
+    for request in (BY_TAG, BY_DIGEST):
+        everything = Everything()
+        admission = gated(everything, everything)
+        assert (await admission.resolve(request)).digest == DIGEST
+        content = await admission.open(request)
+        assert await read_all(content.body, 100) == DATA
+        assert everything.asked[-1] == BY_DIGEST
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        Policy(mirroring=False),
+        Policy({"registry.test": RegistryPolicy(mirror=False)}),
+        Policy({"*": RegistryPolicy(exclude=("lib/*",))}),
+    ],
+)
+async def test_what_is_not_mirrored_is_not_found_and_nobody_is_asked(policy: Policy) -> None:
+    everything = Everything()
+    admission = gated(everything, everything, policy)
+    assert admission.at_hand(BY_DIGEST) is None
+    for request in (BY_TAG, BY_DIGEST):
+        with pytest.raises(NotFoundError):
+            await admission.resolve(request)
+        with pytest.raises(NotFoundError):
+            await admission.open(request)
+    with pytest.raises(NotFoundError):
+        await admission.list(ListingRequest(REPOSITORY))
+    assert everything.asked == []
+
+
+@pytest.mark.parametrize(("authorization", "left"), [("Basic eDp5", 1), ("Bearer x", 2), (None, 2)])
+async def test_after_a_password_that_was_refused_the_challenge_is_left_out(
+    authorization: str | None, left: int
+) -> None:
+    everything = Everything(RefusedError(401, CHALLENGE, b"no"))
+    admission = gated(everything, everything)
+    requests = [Request(REPOSITORY, Kind.MANIFEST, each, authorization=authorization) for each in (Tag("v1"), DIGEST)]
+    for request in requests:
+        with pytest.raises(RefusedError) as refusal:
+            await admission.resolve(request)
+        assert (refusal.value.status, refusal.value.body) == (401, b"no")
+        assert refusal.value.headers == CHALLENGE[-left:]
+    with pytest.raises(RefusedError) as refusal:
+        await admission.list(ListingRequest(REPOSITORY, authorization=authorization))
+    assert refusal.value.headers == CHALLENGE[-left:]
+
+
+async def test_other_nodes_get_nothing_either_when_nothing_is_mirrored() -> None:
+    everything = Everything()
+    policy = Policy()
+    switched = Switched(everything, lambda: policy, everything)
+    await switched.resolve(BY_DIGEST)
+    await switched.open(BY_DIGEST)
+    assert switched.at_hand(BY_DIGEST) is not None
+    assert switched.at_hand(replace(BY_DIGEST, kind=Kind.BLOB)) is None
+    policy = Policy(mirroring=False)
+    assert switched.at_hand(BY_DIGEST) is None
+    with pytest.raises(NotFoundError):
+        await switched.resolve(BY_DIGEST)
+    with pytest.raises(NotFoundError):
+        await switched.open(BY_DIGEST)
+
+
+async def test_of_a_protected_registry_only_members_that_keep_to_that_are_given_anything() -> None:
+    everything = Everything()
+    protection = Protection.of([("registry.test", True)])
+    given = Switched(everything, lambda: Policy(others=protection), everything)
+    for said in ("", "docker.io", "!registry.test"):
+        assert given.at_hand(replace(BY_DIGEST, protection=said)) is None
+        with pytest.raises(NotFoundError):
+            await given.open(replace(BY_DIGEST, protection=said))
+        with pytest.raises(NotFoundError):
+            await given.resolve(replace(BY_DIGEST, protection=said))
+    assert not everything.asked
+    await given.open(replace(BY_DIGEST, protection=str(protection)))
+    await given.open(replace(BY_DIGEST, repository=Repository("docker.io", "library/nginx")))
+    assert given.at_hand(replace(BY_DIGEST, protection=str(protection))) is not None
+    assert len(everything.asked) == 3
+
+
+@pytest.mark.parametrize("authorize", list(Authorize))
+async def test_what_a_tag_means_is_fetched_early_unless_the_registry_is_asked_whom_to_let_in(
+    authorize: Authorize,
+) -> None:
+    sources, named = Everything(), []
+    policy = Policy(registries={"registry.test": RegistryPolicy(authorize=authorize)})
+    await gated(sources, sources, policy, named=named.append).resolve(BY_TAG)
+    assert named == ([] if authorize is Authorize.UPSTREAM else [BY_DIGEST])

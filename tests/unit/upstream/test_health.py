@@ -1,0 +1,79 @@
+"""What is told of registries that do not answer, or give little."""
+
+from __future__ import annotations
+
+from mirror.core.registry_state import State
+from mirror.upstream.health import IN_VAIN_S, LATELY_S, WAITED_S, Condition
+
+
+class Clock:
+    now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def test_a_registry_that_is_silent_is_told_until_it_answers_or_for_a_while() -> None:
+    clock = Clock()
+    condition = Condition(clock)
+    condition.silent("a", "no name server")
+    condition.silent("b", "refused")
+    condition.answered("b")
+    assert condition.silences() == {"a": "no name server"}
+    clock.now += LATELY_S
+    assert condition.silences() == {}
+
+
+def test_the_rate_of_a_registry_is_that_of_all_its_objects_together() -> None:
+    clock = Clock()
+    condition = Condition(clock)
+    for name, size in (("slow", 300_000), ("fine", 900_000)):
+        for _ in range(3):
+            condition.begins(name)
+        clock.now += 6
+        for _ in range(3):
+            condition.ends(name, size)
+    assert condition.slow() == {"slow": 150_000}
+    condition.begins("slow")
+    clock.now += 10
+    condition.ends("slow", 100_000_000)
+    assert condition.slow() == {}
+
+
+def test_what_comes_at_once_says_nothing_of_a_rate() -> None:
+    condition = Condition(Clock())
+    condition.begins("a")
+    condition.ends("a", 10)
+    assert condition.slow() == {}
+
+
+def test_clients_wait_once_for_a_registry_that_is_out_of_order_until_it_gives_something() -> None:
+    clock = Clock()
+    condition = Condition(clock)
+    assert [condition.refuses("a", 1.0) for _ in range(3)] == [1.0] * 3, "all at the same moment"
+    clock.now += WAITED_S / 2
+    assert condition.refuses("a", 1.0) == 1.0
+    clock.now += WAITED_S / 2
+    assert [condition.refuses("a", 1.0), condition.refuses("b", 1.0)] == [IN_VAIN_S, 1.0]
+    clock.now += 100.0
+    assert condition.refuses("a", 1.0) == IN_VAIN_S
+    condition.gives("a")
+    assert condition.refuses("a", 1.0) == 1.0
+
+
+def test_a_limit_on_downloads_outlasts_resolved_tags() -> None:
+    condition = Condition(Clock())
+    condition.download_limited("docker.io", "429")
+    condition.resolved("docker.io")
+    assert condition.status("docker.io").state is State.RATE_LIMITED
+    condition.downloaded("docker.io")
+    assert condition.status("docker.io").state is State.UP
+
+
+def test_a_failure_after_an_expired_one_is_a_new_outage() -> None:
+    clock = Clock()
+    condition = Condition(clock)
+    for passed_s, lasted_s in ((0, 0), (10, 10), (LATELY_S + 1, 0)):
+        clock.now += passed_s
+        condition.report("docker.io", State.DOWN, "503")
+        assert condition.status("docker.io").lasted_s == lasted_s
