@@ -17,6 +17,7 @@ from mirror.commands import Commands, complain
 from mirror.commands.flags import add_setting
 from mirror.config.settings.installed import SECRET_FILE, SETTINGS_FILE, STATE_DIRECTORY, client_url, url_of
 from mirror.config.settings.settings import AUTO, Settings, load
+from mirror.config.settings.sizes import size_warnings
 from mirror.core.error_text import in_words
 from mirror.core.errors import without_credentials
 from mirror.core.options import SettingsError
@@ -149,6 +150,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
     machine = detection.inspect_machine()
     text, detected = _settings_text(options, machine, record)
     settings = asyncio.run(with_own_address(_read_settings(text)))
+    sys.stdout.writelines(f"warning: {warning}\n" for warning in size_warnings(settings))
     if not is_assigned(settings.address):
         raise InstallError(f"this machine does not have the address {settings.address}: use --address {AUTO}")
     flags = _configure_flags(machine, settings)

@@ -19,6 +19,9 @@ from mirror.commands.loading import defer_libraries, quick_loading
 from mirror.config.settings.groups import grouped_settings
 from mirror.config.settings.registry_table import without_files
 from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable, unread
+from mirror.config.settings.sizes import size_warnings
+from mirror.config.settings.spelling import other_names
+from mirror.core.options import read_size
 
 if TYPE_CHECKING:
     import argparse
@@ -60,7 +63,14 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def _default_text(setting: Field[Any]) -> str:
     default = setting.default if setting.default_factory is MISSING else setting.default_factory()
-    shown = " ".join(default) if isinstance(default, tuple) else default
+    if isinstance(default, tuple):
+        shown = " ".join(default)
+    elif isinstance(default, bool):
+        shown = str(default).lower()
+    elif isinstance(default, int | float):
+        shown = f"{default / 10**9:g}G" if default and setting.metadata["parse"] is read_size else f"{default:g}"
+    else:
+        shown = str(default or "")
     return f" [default: {shown}]" if shown else ""
 
 
@@ -88,8 +98,8 @@ def run(options: argparse.Namespace) -> int:
 
     little_cpu = time.monotonic() - began > LOADING_S_MAX
     configure_logs(settings.log_level, settings.log_format)
-    for remark in unread(os.environ):
-        log.warning("%s", remark)
+    for warning in (*unread(os.environ), *size_warnings(settings)):
+        log.warning("%s", warning)
     for secret in exposed_files(settings):
         log.warning("every user of this machine can use the secret in %s: run `chmod 600 %s`", secret, secret)
     _raise_descriptor_limit()
@@ -104,9 +114,9 @@ def run(options: argparse.Namespace) -> int:
 
 def _check(read: Callable[[], Settings]) -> int:
     with without_files():
-        read()
-    for remark in unread(os.environ):
-        print(f"warning: {remark}", file=sys.stderr)
+        settings = read()
+    for warning in (*unread(os.environ), *size_warnings(settings), *other_names(settings.registries)):
+        print(f"warning: {warning}", file=sys.stderr)
     print("The settings are valid.")
     return 0
 

@@ -117,6 +117,7 @@ def read_seconds(text: str) -> float:
 
 
 SHARE: Final = r"^(100|[0-9]{1,2}(?:\.[0-9]{1,3})?) ?%$"
+PERCENT: Final = r"^(100|[0-9]{1,2}) ?%$"
 SIZE: Final = r"^([0-9]{1,15}(?:\.[0-9]{1,9})?)\s*(|k|[KMGT]i?)B?$"
 _FLAGS: Final = {"true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
 _UNITS: Final = {
@@ -187,8 +188,8 @@ def read_count(text: str) -> int:
 
 
 def read_percent(text: str) -> int:
-    """A part of a whole."""
-    return _read_up_to_100(text, "a percentage")
+    """A whole percentage, with or without the percent sign."""
+    return _read_up_to_100(match[1] if (match := re.fullmatch(PERCENT, text)) else text, "a whole percentage")
 
 
 def read_copies(text: str) -> int:

@@ -42,5 +42,5 @@ def read_registry_ports(text: str) -> tuple[RegistryPort, ...]:
     if len({each.registry for each in ports}) != len(ports):
         raise ValueError("one port for each registry")
     if len(ports) > REGISTRY_PORTS_MAX:
-        raise ValueError(f"at most {REGISTRY_PORTS_MAX} of them")
+        raise ValueError(f"at most {REGISTRY_PORTS_MAX} ports")
     return tuple(ports)

@@ -46,6 +46,10 @@ class TableError(ValueError):
         self.keys = keys
 
 
+class UnknownKeyError(TableError):
+    """A table has an unknown key. The message is complete, and names the nearest known key."""
+
+
 @dataclass(frozen=True, slots=True)
 class RegistrySettings:
     """What is set for a registry. Without `endpoints` it is where its hosts.toml, or else its name, says."""
@@ -209,9 +213,13 @@ def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) 
             parts = (*place, name, *_tables_in(value, keys))
             raise TableError(parts, f'quotation marks: [registries."{".".join(parts)}"]')
         if name not in keys:
-            raise TableError((*place, name), f"no such key{question(name, keys)}: there are {', '.join(keys)}")
+            table_name = f'[registries."{place[0]}"]' if place else "mirrors"
+            advice = question(name, keys) or f"; the settings there are {', '.join(keys)}"
+            raise UnknownKeyError((*place, name), f"unknown setting {name} in {table_name}{advice}")
         try:
             values[name] = keys[name].read(value)
+        except UnknownKeyError as error:
+            raise UnknownKeyError((*place, name, *error.keys), str(error)) from error
         except ValueError as error:
             raise TableError((*place, name), str(error)) from error
     return values

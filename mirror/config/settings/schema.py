@@ -22,12 +22,13 @@ _TEXT: Final = {"type": "string"}
 _DURATION: Final = {"type": "string", "pattern": options.DURATION}
 _SIZES: Final = [{"type": "integer", "minimum": 0}, {"type": "string", "pattern": options.SIZE}]
 _SHARE: Final = {"type": "string", "pattern": options.SHARE}
+_PERCENT: Final = {"type": "string", "pattern": options.PERCENT}
 _KINDS: Final[Mapping[Callable[[str], Any], Mapping[str, Any]]] = {
     options.read_text: {"type": "string", "minLength": 1, "maxLength": 253},
     options.read_optional_text: {"type": "string", "maxLength": 253},
     options.read_port: {"type": "integer", "minimum": 1, "maximum": 65535},
     options.read_count: {"type": "integer", "minimum": 1, "maximum": 99_999},
-    options.read_percent: {"type": "integer", "minimum": 0, "maximum": 100},
+    options.read_percent: {"anyOf": [{"type": "integer", "minimum": 0, "maximum": 100}, _PERCENT]},
     options.read_copies: {"type": "integer", "minimum": 0, "maximum": 100},
     options.read_seconds: {"anyOf": [{"type": "number", "minimum": 0, "maximum": 3600}, _DURATION]},
     options.read_days: {"anyOf": [{"type": "number", "minimum": 0, "maximum": 99_999}, _DURATION]},

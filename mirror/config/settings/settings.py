@@ -16,8 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.settings.registry_ports import RegistryPort, read_registry_ports
 from mirror.config.settings.registry_table import (
+    PLACE_KEYS,
+    POLICY_KEYS,
     RegistrySettings,
     TableError,
+    UnknownKeyError,
     combine,
     read_tables,
     read_words,
@@ -61,7 +64,7 @@ from mirror.p2p.peers.tls import TlsFiles
 from mirror.upstream.ramp import CONNECTIONS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from mirror.core.disk import FreeMin, Share
 
@@ -114,315 +117,409 @@ def _both_kinds(text: str) -> str:
 class Settings:
     """All settings of an agent. `load` makes one from flags, environment and file."""
 
-    name: str = option(read_text, "This node's name. It must be unique in the cluster.", factory=socket.gethostname)
+    name: str = option(
+        read_text,
+        "This node's name, which must be unique in the cluster. Set it if host names are not unique, or to match the "
+        "node's name in Kubernetes.",
+        factory=socket.gethostname,
+    )
     cluster: str = option(
         read_text,
-        "The cluster's name. The agent refuses agents of another cluster, even if they have the same secret.",
+        "The cluster's name. The agent refuses agents of another cluster, even if they have the same secret. Set it "
+        "if several clusters share a network.",
         default="skvaller",
     )
-    zone: str = option(read_optional_text, "This node's zone. The agent prefers peers in the same zone.", default="")
+    zone: str = option(
+        read_optional_text,
+        "This node's zone. The agent prefers peers in the same zone. Set it if traffic between zones, racks or sites "
+        "is slow or costs money.",
+        default="",
+    )
 
     client_address: str = option(
         read_loopback,
-        "The loopback address on which the agent listens for this node's runtime.",
+        "The loopback address on which the agent listens for this node's runtime. Use ::1 on a node without IPv4.",
         default="127.0.0.1",
     )
-    client_port: int = option(read_port, "The port for this node's runtime.", default=29990)
+    client_port: int = option(
+        read_port,
+        "The port for this node's runtime and for the commands. Change it if the port is taken, and configure the "
+        "runtime again.",
+        default=29990,
+    )
     registry_ports: tuple[RegistryPort, ...] = option(
         read_registry_ports,
-        "Extra ports on client_address that each serve one registry, for podman, skopeo and Docker's classic store: "
-        "a comma-separated list of NAME=PORT, such as docker.io=29996.",
+        "Extra ports on client_address that each serve one registry: a comma-separated list of NAME=PORT, such as "
+        "docker.io=29996. Set it for podman, skopeo and Docker's classic store, whose requests do not name the "
+        "registry.",
         default=(),
     )
     address: str = option(
         _own_address,
-        "The address on which the agent listens for other nodes. Any address but loopback requires secret_file. auto: "
-        "the source address of the route to the seeds, or of the default route; when that changes, the agent exits so "
-        "that it is restarted.",
+        "The address on which the agent listens for other nodes. Set it in every cluster with more than one machine. "
+        "Any address but loopback requires secret_file. auto: the source address of the route to the seeds, or of the "
+        "default route; when that changes, the agent exits so that it is restarted.",
         default="127.0.0.1",
     )
     advertise_address: str = option(
         _both_kinds,
-        "The address at which other nodes reach this one. A dual-stack node can list one IPv4 and one IPv6 address, "
-        "separated by a comma, with `::` as its address setting. Default: the value of address.",
+        "The address at which other nodes reach this one. Set it behind NAT, or if address is 0.0.0.0 or `::`. A "
+        "dual-stack node can list one IPv4 and one IPv6 address, separated by a comma, with `::` as its address "
+        "setting. Default: the value of address.",
         default="",
     )
-    peer_port: int = option(read_port, "The port on which the agent serves content to other nodes.", default=29991)
-    publish_port: int = option(read_port, "The port on which the agent publishes gossip.", default=29992)
-    router_port: int = option(
-        read_port, "The port on which the agent answers gossip requests. Seeds use this port.", default=ROUTER_PORT
+    peer_port: int = option(
+        read_port,
+        "The port on which the agent serves images to other nodes. Change it if the port is taken or blocked.",
+        default=29991,
     )
-    metrics_port: int = option(read_port, "The port on which the agent serves /metrics, on address.", default=29994)
+    publish_port: int = option(
+        read_port,
+        "The port on which the agent publishes gossip. Change it if the port is taken or blocked.",
+        default=29992,
+    )
+    router_port: int = option(
+        read_port,
+        "The port on which the agent answers gossip requests. Change it if the port is taken or blocked, and then "
+        "write seeds as host:port.",
+        default=ROUTER_PORT,
+    )
+    metrics_port: int = option(
+        read_port,
+        "The port on which the agent serves /metrics, on address. Change it if the port is taken.",
+        default=29994,
+    )
     page_token_file: Path | None = option(
         read_path,
-        "A file with a token (`openssl rand -hex 32`, mode 0600). If set, the agent also serves the live page on "
-        "address and page_port, to clients that have the token. Otherwise the page is available only on this node.",
+        "A file with a token (`openssl rand -hex 32`, mode 0600). Set it to open the live page from other machines: "
+        "the agent then also serves it on address and page_port, to clients that have the token.",
         default=None,
     )
-    page_port: int = option(read_port, "The port of the live page for other machines.", default=29995)
+    page_port: int = option(
+        read_port,
+        "The port of the live page for other machines, used only with page_token_file. Change it if the port is taken.",
+        default=29995,
+    )
 
     upload_slots: int = option(
         read_count,
         "How many blobs this node uploads at the same time. The agent sends further requests to other nodes, unless "
-        "they have already waited long. More slots make each upload slower.",
+        "they have already waited long. Raise it if the alert SkvallerSlotsTaken fires while the network has spare "
+        "capacity. More slots make each upload slower.",
         default=SLOTS,
     )
     pieces: bool = option(
         read_flag,
-        "Whether nodes exchange a layer in pieces. They do so in a zone of more than 32 nodes, for a layer of 16 MB "
-        "or more that fits in half of the free spool and that more than four nodes pull at once. Without pieces, "
-        "this node downloads each layer from one peer at a time, and rollouts in such a zone take longer.",
+        "Whether nodes exchange a layer in pieces, with several peers at once. They do so in a zone of more than 32 "
+        "nodes, for a layer of 16 MB or more that fits in half of the free spool and that more than four nodes pull "
+        "at once. Turn it off if such a zone has fast links and little CPU. This node then downloads each layer from "
+        "one peer at a time, which is slower if the links are the bottleneck.",
         default=True,
     )
     chains: bool = option(
         read_flag,
-        "Whether a zone of up to 32 nodes passes a layer along a chain, which costs least CPU. With false, it behaves "
-        "like a larger zone. Use the same value on all nodes of a zone.",
+        "Whether a zone of up to 32 nodes passes a layer from node to node along a chain, which costs least CPU. With "
+        "false, it behaves like a larger zone. Leave it on unless you want to compare the two on your network. Use "
+        "the same value on all nodes of a zone.",
         default=True,
     )
     upload_rate: int = option(
         read_size,
-        "The limit for all uploads to other nodes together, in bytes per second. 0 means no limit. Nodes abandon a "
-        "slow source, so combine a low rate with few upload_slots.",
+        "The limit for all uploads to other nodes together, in bytes per second, such as 100M. 0 means no limit. Set "
+        "it if uploads disturb this node's own traffic. Nodes abandon a slow source, so combine a low rate with few "
+        "upload_slots.",
         default=0,
     )
 
     seeds: tuple[str, ...] = option(
         _seeds,
-        "A comma-separated list of agents through which this one joins the cluster. Each is a host (host:port if its "
-        "router_port is not 29993), the URL of a page that lists hosts, or lease:NAME for the holder of a Lease in "
-        "this pod's namespace. A host name is resolved at each attempt and may have several addresses.",
+        "A comma-separated list of agents through which this one joins the cluster. Set it on every machine but the "
+        "first. Each is a host (host:port if its router_port is not 29993), the URL of a page that lists hosts, or "
+        "lease:NAME for the holder of a Lease in this pod's namespace. A host name is resolved at each attempt and "
+        "may have several addresses.",
         default=(),
     )
     secret_file: Path | None = option(
         read_path,
-        "The file with the cluster secret: at least 32 random bytes, the same on every node. Anyone who can read it "
-        "can join the cluster, so set mode 0600.",
+        "The file with the cluster secret: at least 32 random bytes, the same on every node. `skvaller install` and "
+        "the chart set it; set it yourself if you use neither. Anyone who can read it can join the cluster, so set "
+        "mode 0600.",
         default=None,
     )
     peer_certificate: Path | None = option(
         read_path,
-        "This node's certificate in PEM, for TLS between nodes. It requires peer_key and peer_authority. New "
-        "connections use renewed files. TLS costs several times the CPU, because the bytes go through Python.",
+        "This node's certificate in PEM. Set it, with peer_key and peer_authority, if image data between nodes must "
+        "be encrypted. New connections use renewed files. TLS costs several times the CPU, because the bytes go "
+        "through Python.",
         default=None,
     )
-    peer_key: Path | None = option(read_path, "The private key of peer_certificate, in PEM.", default=None)
+    peer_key: Path | None = option(
+        read_path,
+        "The private key of peer_certificate, in PEM. Set it together with peer_certificate.",
+        default=None,
+    )
     peer_authority: Path | None = option(
         read_path,
-        "The CA certificates in PEM. This CA must sign the certificates of all nodes, and no others.",
+        "The CA certificates in PEM. Set it together with peer_certificate. This CA must sign the certificates of all "
+        "nodes, and no others.",
         default=None,
     )
     epoch_file: Path | None = option(
         read_path,
-        "A small file that counts the agent's starts. Without it, a restarted agent relies on what its peers "
-        "remember. Next to it, FILE.keys holds what the agent last advertised, so that it sends only changes after a "
-        "restart. FILE.met holds members to contact when the seeds are down, and FILE.registries the push_registries "
-        "in use.",
+        "A small file that counts the agent's starts. `skvaller install` and the chart set it; set it yourself if you "
+        "use neither. Without it, a restarted agent relies on what its peers remember. Next to it, FILE.keys holds "
+        "what the agent last advertised, so that it sends only changes after a restart. FILE.met holds members to "
+        "contact when the seeds are down, and FILE.registries the push_registries in use.",
         default=None,
     )
 
     store: str = option(
         Choice(STORES),
-        "Where this node keeps images: `containerd`, or `oci-layout`, a directory that caches what the node pulls. "
-        "`auto` uses containerd if it runs here, unless layout_dir or layout_bytes_max is set or layout_dir already "
-        "has images.",
+        "Where the agent finds the images that it shares: `containerd` uses containerd's own, and `oci-layout` caches "
+        "pulls in layout_dir, for podman and Docker's classic store. `auto` uses containerd if it runs here, unless "
+        "layout_dir or layout_bytes_max is set or layout_dir already has images. Set it if the log shows that `auto` "
+        "chose wrongly, or after you change runtimes.",
         default=AUTO,
     )
     layout_dir: Path = option(
-        read_path, "The directory of the oci-layout store.", default=Path("/var/lib/skvaller/layout")
+        read_path,
+        "The directory of the oci-layout store. Change it to put that cache on another disk.",
+        default=Path("/var/lib/skvaller/layout"),
     )
     layout_bytes_max: int = option(
         read_size,
-        "The size limit of the oci-layout store. The least recently used objects are deleted first. 0 keeps nothing.",
+        "The size limit of the oci-layout store. The least recently used objects are deleted first, and 0 keeps "
+        "nothing. Raise it if the images that this node should share do not fit.",
         default=10 * 10**9,
     )
     containerd_socket: Path = option(
-        read_path, "The socket of containerd.", default=Path("/run/containerd/containerd.sock")
+        read_path,
+        "The socket of containerd. Change it if your distribution uses another path, as K3s and RKE2 do.",
+        default=Path("/run/containerd/containerd.sock"),
     )
     containerd_namespaces: tuple[str, ...] = option(
         words,
-        "A comma-separated list of the containerd namespaces whose images are shared by tag.",
+        "A comma-separated list of the containerd namespaces whose images are shared by tag. Add default for ctr and "
+        "nerdctl, or moby for Docker.",
         default=("k8s.io",),
     )
     containerd_content_dir: Path | None = option(
         read_path,
-        "The path at which containerd's content directory is mounted. Default: the path that containerd reports.",
+        "The path of containerd's content directory. Set it if the agent's container has that directory mounted at "
+        "another path. Default: the path that containerd reports.",
         default=None,
     )
     containerd_pin_bytes_max: int | Share = option(
         read_size_or_share,
-        "The space for layers that the agent pins for other nodes if containerd deletes layers after unpacking "
-        "(discard_unpacked_layers): a size, or a share of the disk such as 25%. The agent releases the oldest layers "
-        "first. 0 releases all. After an uninstall, run `ctr -n k8s.io leases rm --sync skvaller`.",
+        "The space for layers that the agent pins for other nodes: a size such as 20G, or a share of the disk such as "
+        "25%. Set it if containerd deletes layers after unpacking (discard_unpacked_layers), as on EKS and GKE. The "
+        "agent releases the oldest layers first. 0 releases all. After an uninstall, run `ctr -n k8s.io leases rm "
+        "--sync skvaller`.",
         default=0,
     )
     disk_free_min: FreeMin = option(
         read_free_min,
-        "The free space that the agent leaves on each disk: a share such as 12%, or a size such as 5G. Set it two "
-        "percentage points above the kubelet's eviction threshold. `auto` fits the kubelet's default of 15%, and "
-        "leaves at most 2 GB on a machine without a kubelet.",
+        "The free space that the agent leaves on each disk: a share such as 12%, or a size such as 5G. `auto` fits "
+        "the kubelet's default eviction threshold of 15%, and leaves at most 2 GB on a machine without a kubelet. If "
+        "your threshold differs, set this two percentage points above it.",
         default="auto",
     )
 
     commands_need_secret: bool = option(
         read_flag,
         "Whether commands that affect all nodes (`skvaller mirroring --everywhere`, `skvaller invalidate`) require "
-        "the cluster secret. Otherwise any process on a node can run them. Set it on all nodes.",
+        "the cluster secret. Otherwise any process on a node can run them. Turn it on, on all nodes, if you do not "
+        "trust every local user and every pod on the host network.",
         default=False,
     )
     mirroring: bool = option(
         read_flag,
-        "The kill switch. If false, the agent answers every pull with 404, and the runtime uses the registry.",
+        "The kill switch. Set it to false if you suspect that the mirror causes trouble: the agent then answers every "
+        "pull with 404, and the runtime uses the registry.",
         default=True,
     )
     registries: Mapping[str, RegistrySettings] = option(
         read_words,
-        "Rules for registries, and the URLs of those that are not at https://<name>: a space-separated list of "
-        'NAME=URL or NAME=URL,KEY=VALUE (ca_file, authorize, ...). In the file, use [registries."NAME"] tables. '
-        "`skvaller schema` lists the keys.",
+        "Rules and URLs for registries. Set it to protect private images, trust a custom CA, exclude images, or reach "
+        "a registry that is not at https://<name>. A space-separated list of NAME=URL or NAME=URL,KEY=VALUE (ca_file, "
+        'authorize, ...). In the file, use [registries."NAME"] tables. `skvaller schema` lists the keys.',
         factory=dict,
     )
     registry_connections: int = option(
         read_count,
         "The most connections over which this node downloads one large layer from a registry. The agent adds "
-        "connections only while they make the download faster. 1 turns parallel ranges off.",
+        "connections only while they make the download faster. Lower it if a registry or proxy limits connections or "
+        "charges per request. 1 turns parallel ranges off.",
         default=CONNECTIONS_MAX,
     )
     registries_dir: Path = option(
         read_path,
         "containerd's config_path: one directory, or several separated by colons. The agent uses the hosts and "
-        "certificates in its hosts.toml files, unless `registries` sets a URL for the registry.",
+        "certificates in its hosts.toml files, unless `registries` sets a URL for the registry. Change it if your "
+        "containerd has another config_path.",
         default=Path("/etc/containerd/certs.d:/etc/docker/certs.d"),
     )
 
     prefetch_images: tuple[str, ...] = option(
         read_images,
         "A comma-separated list of up to 100 images that this node prefetches, such as docker.io/library/nginx:1.27. "
-        "The agent checks every 10 minutes that they are present.",
+        "Use it for images that must be there before their first pod. The agent checks every 10 minutes that they are "
+        "present.",
         default=(),
     )
     prefetch_namespace: str = option(
         read_text,
-        "The containerd namespace that images are prefetched into: k8s.io for Kubernetes and crictl, default for ctr "
-        "and nerdctl.",
+        "The containerd namespace that images are prefetched into. Keep k8s.io for Kubernetes and crictl, and use "
+        "default for ctr and nerdctl.",
         default="k8s.io",
     )
     docker_socket: Path | None = option(
         read_path,
-        "The socket of Docker Engine. If it is set, Docker pulls the images that are prefetched.",
+        "The socket of Docker Engine. Set it on a Docker machine, so that Docker pulls the images that are prefetched.",
         default=None,
     )
     prefetch_disk_percent_max: int = option(
         read_percent,
-        "Prefetching stops at this disk usage, in percent. Stay well below 85, where the kubelet starts to delete "
-        "images.",
+        "Prefetching stops at this disk usage, such as 75%. Raise it if nodes with fuller disks should prefetch too. "
+        "Stay well below 85%, where the kubelet starts to delete images.",
         default=75,
     )
     prefetch_auth_file: Path | None = option(
         read_path,
-        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Without it, they can "
-        "fetch only public images. Every pod on the node can use a private image that was prefetched this way.",
+        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Set it to prefetch "
+        "private images. Every pod on the node can use a private image that was prefetched this way.",
         default=None,
     )
 
     prefetch_rollouts: tuple[str, ...] = option(
         read_repositories,
-        "Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch "
-        "and unpack it. Either true, or a list of repositories such as quay.io/team/*. Set it on all nodes.",
+        "Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one "
+        "fetch and unpack it. Turn it on, on all nodes, if rolling updates wait for pulls. Either true, or a list of "
+        "repositories such as quay.io/team/*.",
         default=(),
     )
     prefetch_join_percent: int = option(
         read_percent,
         "A new node prefetches the images that at least this percentage of the nodes with its zone and architecture "
-        "use, the most used first. 0 disables it, 80 is a good value, and a lower value fetches more.",
+        "use, the most used first. Set it if pods on autoscaled nodes wait for pulls. 0 disables it, 80% is a good "
+        "value, and a lower value fetches more.",
         default=0,
     )
     prefetch_join_timeout_s: float = option(
         read_seconds,
-        "How many seconds `skvaller untaint --prefetched` waits for those images before the node accepts pods anyway.",
+        "How many seconds `skvaller untaint --prefetched` waits for the images of prefetch_join_percent before the "
+        "node accepts pods anyway. Lower it if new nodes must accept pods sooner.",
         default=300.0,
     )
     prefetch_copies: int = option(
         read_copies,
-        "The minimum number of nodes that hold each image in use. Nodes in other zones make the missing copies "
-        "first. 0 disables it.",
+        "The minimum number of nodes that hold each image in use. Set it to 2 or more if an image must survive the "
+        "loss of a node during a registry outage. Nodes in other zones make the missing copies first. 0 disables it.",
         default=0,
     )
 
     push: bool = option(
         read_flag,
-        "Accept images for skvaller.internal (`skvaller load`, `docker push`) and keep copies of them. Set it on all "
-        "nodes. It needs a secret_file.",
+        "Accept images for skvaller.internal (`skvaller load`, `docker push`) and keep copies of them. Turn it on, on "
+        "all nodes, to use images without a registry. It needs a secret_file.",
         default=False,
     )
     push_dir: Path = option(
-        read_path, "The directory for this node's copies of pushed images.", default=Path("/var/lib/skvaller/pushed")
+        read_path,
+        "The directory for this node's copies of pushed images. Change it to put them on another disk.",
+        default=Path("/var/lib/skvaller/pushed"),
     )
     push_bytes_max: int = option(
         read_size,
-        "Size limit of push_dir. A full node refuses further images and deletes none. With 0, the node can pull pushed "
-        "images but holds no copies.",
+        "The size limit of push_dir. A full node refuses further images and deletes none, so raise it if `skvaller "
+        "images` reports missing copies. With 0, the node can pull pushed images but holds no copies.",
         default=10 * 10**9,
     )
     push_nodes: tuple[str, ...] = option(
         words,
-        "The nodes that keep copies of pushed images: names or patterns such as system-*, separated by commas. Name at "
-        "least three that no autoscaler deletes. By default, all nodes keep copies.",
+        "The nodes that keep copies of pushed images: names or patterns such as system-*, separated by commas. Set it "
+        "if an autoscaler deletes nodes, and name at least three that stay. By default, all nodes keep copies.",
         default=(),
     )
     push_expiry_days: float = option(
-        read_days, "Images that are pushed to this node are removed after this many days. 0 keeps them.", default=0.0
+        read_days,
+        "Images that are pushed to this node are removed after this many days. Set it if builds push images that are "
+        "needed only briefly. 0 keeps them.",
+        default=0.0,
     )
     push_registries: tuple[str, ...] = option(
         _registry_patterns,
-        "More registries that the cluster answers for, like skvaller.internal: names or patterns, separated by commas. "
-        "They accept pushes and are never contacted. Set the same list on all nodes.",
+        "More registries that the cluster answers for, like skvaller.internal: names or patterns, separated by "
+        "commas. They accept pushes and are never contacted. Set it behind an air gap, so that images keep their "
+        "names. Use the same list on all nodes.",
         default=(),
     )
 
     job_registries: tuple[str, ...] = option(
         _registry_names,
-        "Makes this a job agent, which serves the public images of these registries to builds in pods: names separated "
-        "by commas. A job agent needs the oci-layout store, keeps no copies of pushed images and does not prefetch.",
+        "Makes this a job agent, which serves the public images of these registries to builds in pods: names "
+        "separated by commas. Set it only on a separate agent for CI jobs. A job agent needs the oci-layout store, "
+        "keeps no copies of pushed images and does not prefetch.",
         default=(),
     )
     job_auth_file: Path | None = option(
         read_path,
-        "A Docker config.json with a login that a job agent downloads with, for a higher pull limit. Jobs still get "
-        "only public images.",
+        "A Docker config.json with a login that a job agent downloads with. Set it if jobs reach the registry's pull "
+        "limit for anonymous clients. Jobs still get only public images.",
         default=None,
     )
-    job_mirror_port: int = option(read_port, "A job agent's port for public images, on address.", default=29989)
-    job_push_port: int = option(read_port, "A job agent's port for pushed images, on address.", default=29988)
+    job_mirror_port: int = option(
+        read_port,
+        "A job agent's port for public images, on address. Change it if the port is taken.",
+        default=29989,
+    )
+    job_push_port: int = option(
+        read_port,
+        "A job agent's port for pushed images, on address. Change it if the port is taken.",
+        default=29988,
+    )
 
     spool_dir: Path = option(
         read_path,
-        "The directory for layers in transit, which the agent keeps in unnamed files. It is created if necessary. Do "
-        "not use a tmpfs, which takes memory.",
-        default=Path("/tmp"),  # noqa: S108 - files there are made without a name
+        "The directory for temporary copies of layers that are being downloaded (the spool). The files have no names, "
+        "and the directory is created if necessary. Change it if it is a tmpfs, which takes memory, or on a small "
+        "disk.",
+        default=Path("/tmp"),  # noqa: S108 - its files have no names
     )
     spool_bytes_max: int = option(
         read_size,
-        "The size limit of spool_dir. It need not fit your largest layer: other nodes read a large layer from the "
+        "The size limit of spool_dir. Lower it on a small disk. Raise it if large zones should exchange layers above "
+        "half of this size in pieces. It need not fit your largest layer: other nodes read a large layer from the "
         "file that containerd is writing. When the spool is full, the agent uses up to 64 MiB of memory instead.",
         default=4 * 10**9,
     )
     verify: str = option(
         Choice(VERIFY),
-        "`runtime`: the runtime verifies objects above 8 MB, and the agent hashes only suspect ones. `always`: the "
-        "agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. It then refuses a "
-        "large or slow object if the spool is full or the range is far ahead of the download; containerd falls back "
-        "to the registry, but podman's pull fails.",
+        "Who checks the digests of objects above 8 MB. `runtime`: the runtime does, and the agent hashes only suspect "
+        "ones. `always`: the agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. "
+        "Use `always` for clients that do not check digests themselves. The agent then refuses a large or slow object "
+        "if the spool is full or the range is far ahead of the download; containerd falls back to the registry, but "
+        "podman's pull fails.",
         default="runtime",
     )
 
     grace_s: float = option(
-        read_seconds, "How many seconds running transfers have to finish after SIGTERM.", default=20.0
+        read_seconds,
+        "How many seconds running transfers have to finish after SIGTERM. Raise it if restarts interrupt large "
+        "layers, and let systemd or Kubernetes wait longer than this.",
+        default=20.0,
     )
     log_format: str = option(
-        Choice(LOG_FORMATS), "The log format: human, or json with one object per line.", default="human"
+        Choice(LOG_FORMATS),
+        "The log format: human, or json with one object per line. Use json if a log collector parses the lines.",
+        default="human",
     )
-    log_level: str = option(Choice(LOG_LEVELS), "The log level: debug, info, warning or error.", default="info")
+    log_level: str = option(
+        Choice(LOG_LEVELS),
+        "The log level: debug, info, warning or error. Use warning to drop the line for each layer, and debug to see "
+        "every request.",
+        default="info",
+    )
 
     def __post_init__(self) -> None:
         ports = [self.client_port, self.peer_port, self.publish_port, self.router_port, self.metrics_port]
@@ -440,10 +537,10 @@ class Settings:
         if self.secret_file is None and (self.address == AUTO or not ip_address(self.address).is_loopback):
             raise SettingsError(
                 f"address: {self.address!r} is not allowed without a secret_file: "
-                "make one with `(umask 077; openssl rand -base64 32 > FILE)` and give it to every node"
+                "make one with `(umask 077; openssl rand -base64 32 > FILE)` and copy it to every node"
             )
         if self.commands_need_secret and self.secret_file is None:
-            raise SettingsError("commands_need_secret takes a secret_file")
+            raise SettingsError("commands_need_secret needs a secret_file")
         if self.push and self.secret_file is None:
             raise SettingsError("push needs a secret_file: the push token is derived from the cluster secret")
         tls = [self.peer_certificate, self.peer_key, self.peer_authority]
@@ -453,7 +550,7 @@ class Settings:
             object.__setattr__(self, "advertise_address", self.address)
         if any(each != AUTO and ip_address(each).is_unspecified for each in self.advertise_address.split(",")):
             raise SettingsError(
-                f"advertise_address: {self.advertise_address!r} reaches no node; give the address of this one"
+                f"advertise_address: {self.advertise_address!r} is unreachable for other nodes; set a real address"
             )
 
     @property
@@ -524,6 +621,8 @@ def read_variable(environment: Mapping[str, str], name: str) -> str | None:
 def _parse(setting: Field[Any], text: str, where: str) -> Any:
     try:
         return setting.metadata["parse"](text)
+    except UnknownKeyError as error:
+        raise SettingsError(f"{where}: {error}") from error
     except ValueError as error:
         raise SettingsError(f"{where}: {quoted(text)} is not allowed; it takes {error}") from error
 
@@ -544,8 +643,7 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
     for name, value in document.items():
         where = _place(file, text, (name,))
         if name not in known:
-            remedy = question(name, known) or "; `skvaller help serve` lists the settings"
-            raise SettingsError(f"{where} is no setting{remedy}")
+            raise SettingsError(f"{_line(file, text, (name,))}: unknown setting {name}{_advice(name, value, known)}")
         if name == "registries":
             try:
                 read_tables(value)
@@ -555,6 +653,8 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
                         f"{_place(file, text, (name, *error.keys))} is not a rule for a registry: "
                         f"move {error.keys[1]} above the first [table] of the file"
                     ) from error
+                if isinstance(error, UnknownKeyError):
+                    raise SettingsError(f"{_line(file, text, (name, *error.keys))}: {error}") from error
                 raise SettingsError(f"{_place(file, text, (name, *error.keys))} takes {error}") from error
             tables = value
         elif isinstance(value, list):
@@ -564,14 +664,28 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
     return tables, texts
 
 
+def _advice(name: str, value: object, known: Collection[str]) -> str:
+    """The end of the message about an unknown setting: what to write instead."""
+    if name in POLICY_KEYS or name in PLACE_KEYS:
+        return '; it belongs in a table such as [registries."docker.io"]'
+    if isinstance(value, dict) and (flat := f"{name}_{next(iter(value), '')}") in known:
+        return f" (did you mean {flat}, outside a table?)"
+    return question(name, known) or "; `skvaller help serve` lists the settings"
+
+
 def _missing_quotes(text: str) -> str:
     """What to write where the name of a registry is no key without quotation marks."""
     name = _UNQUOTED.search(text)
-    return f'; a registry with a colon or a star stands in quotation marks: [registries."{name[1]}"]' if name else ""
+    return f'; a registry name with a colon or a star needs quotation marks: [registries."{name[1]}"]' if name else ""
 
 
 def _place(file: Path, text: str, keys: tuple[str, ...]) -> str:
     """The place of a key in a file, in words."""
-    line = line_of(text, keys)
     dotted = ".".join(key if key.isidentifier() else f'"{key}"' for key in keys)
-    return f"{file}, line {line}: {dotted}" if line else f"{file}: {dotted}"
+    return f"{_line(file, text, keys)}: {dotted}"
+
+
+def _line(file: Path, text: str, keys: tuple[str, ...]) -> str:
+    """The file and, if it can be found, the line of a key."""
+    line = line_of(text, keys)
+    return f"{file}, line {line}" if line else str(file)

@@ -17,13 +17,19 @@ _HOSTS_OF_DOCKER_HUB: Final = {"docker.com", "hub.docker.com", "registry-1.docke
 
 def question(name: str, known: Collection[str]) -> str:
     """Asks whether the nearest of the known names was meant, with a space in front; "" when none is near."""
-    return "".join(f" (did you mean {each}?)" for each in get_close_matches(name, known, 1))
+    spellings = {_letters(each): each for each in known}
+    return "".join(f" (did you mean {spellings[each]}?)" for each in get_close_matches(_letters(name), spellings, 1))
+
+
+def _letters(name: str) -> str:
+    """A name without case and separators, so that logLevel, LOG_LEVEL and log-level all equal log_level."""
+    return re.sub(r"[-_.]", "", name.lower())
 
 
 def unread_variables(names: Iterable[str], known: Collection[str]) -> list[str]:
     """A remark on each of an environment's variables that looks like a setting and is none."""
     return [
-        f"{name} in the environment is no setting{question(name.upper(), known)}: it changes nothing"
+        f"ignoring unknown setting {name} in the environment{question(name, known)}"
         for name in sorted(names)
         if name.upper().startswith(_BEGINNING) and name not in known and not _OF_SERVICE.fullmatch(name)
     ]
@@ -32,7 +38,7 @@ def unread_variables(names: Iterable[str], known: Collection[str]) -> list[str]:
 def other_names(registries: Iterable[str]) -> list[str]:
     """A remark on each of these registries that is probably meant to be Docker Hub."""
     return [
-        f"the settings of {name} count for images that are called so; those of Docker Hub are called docker.io"
+        f'the rules for {name} apply only to images with that name; for Docker Hub, write [registries."docker.io"]'
         for name in sorted(registries)
         if name in _HOSTS_OF_DOCKER_HUB
     ]

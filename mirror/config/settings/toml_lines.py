@@ -35,7 +35,7 @@ def parse_toml(text: str) -> dict[str, Any]:
         line = text.split("\n")[int(number[1]) - 1] if number else ""
         if found := _FROM_PAGES.search(line):
             plain = "a space" if found[0].isspace() else "a plain quotation mark"
-            raise ValueError(f"{error}: U+{ord(found[0]):04X} stands there for {plain}") from error
+            raise ValueError(f"{error}: replace the character U+{ord(found[0]):04X} with {plain}") from error
         if (found := _UNQUOTED.fullmatch(line)) and not _is_toml(line.strip()):
             value = found["value"].strip()
             value = value.lower() if value.lower() in {"true", "false"} else f'"{value}"'

@@ -43,13 +43,15 @@ def test_what_is_odd_in_the_settings_is_told_with_what_to_write(tmp_path: Path) 
             secret_file=str(secret),
             registries="registry-1.docker.io=https://cache.invalid",
             client_prot="29990",
+            push_bytes_max="50",
         )
         assert (directory / "new" / "spool").is_dir()
     for words in (
         "did you mean SKVALLER_CLIENT_PORT?",
         f"run `chmod 600 {secret}`",
         f"{secret} has a byte order mark",
-        "those of Docker Hub are called docker.io",
+        'for Docker Hub, write [registries."docker.io"]',
+        "push_bytes_max is only 50 bytes",
     ):
         assert words in log
     assert "spool_dir" not in log

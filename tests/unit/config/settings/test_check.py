@@ -31,9 +31,20 @@ def test_settings_are_valid_without_the_nodes_files_and_nothing_is_created(tmp_p
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("upload_slot = 2", "line 1: upload_slot is no setting (did you mean upload_slots?)\n"),
+        ("upload_slot = 2", "line 1: unknown setting upload_slot (did you mean upload_slots?)\n"),
+        ('logLevel = "debug"', "line 1: unknown setting logLevel (did you mean log_level?)\n"),
+        ("PUSH = true", "unknown setting PUSH (did you mean push?)\n"),
+        ("[prefetch]\nrollouts = true", "unknown setting prefetch (did you mean prefetch_rollouts, outside a table?)"),
+        ('authorize = "upstream"', "unknown setting authorize; it belongs in a table such as [registries."),
         ("xyz = 2", "`skvaller help serve` lists the settings"),
-        ('[registries."registry.test"]\nauthorise = "upstream"', "line 2"),
+        (
+            '[registries."registry.test"]\nauthorise = "upstream"',
+            'line 2: unknown setting authorise in [registries."registry.test"] (did you mean authorize?)\n',
+        ),
+        (
+            '[registries."registry.test"]\nmirrors = [{uri = "http://cache.test"}]',
+            "line 2: unknown setting uri in mirrors (did you mean url?)\n",
+        ),
         ("peer_port = 29990", "ports must differ"),
     ],
 )
@@ -42,3 +53,26 @@ def test_a_mistake_is_named(tmp_path, capsys, text, message) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["serve", "--check", "--config", str(tmp_path / "skvaller.toml")])
     assert message in capsys.readouterr().err
+
+
+def test_an_unknown_registry_setting_in_a_flag_is_named() -> None:
+    with pytest.raises(SettingsError, match=r"^flag --registries: unknown setting cafile in .*did you mean ca_file"):
+        load({"registries": "registry.test=https://registry.test,cafile=/ca.pem"}, {}, None)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "layout_bytes_max",
+        "containerd_pin_bytes_max",
+        "push_bytes_max",
+        "spool_bytes_max",
+        "disk_free_min",
+        "upload_rate",
+    ],
+)
+@pytest.mark.parametrize(("value", "warns"), [("500", True), ("0", False), ("500M", False)])
+def test_a_size_without_its_unit_causes_a_warning(capsys, name, value, warns) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        main(["serve", "--check", f"--{name.replace('_', '-')}", value])
+    assert (f"warning: {name} is only 500 bytes" in capsys.readouterr().err) == warns

@@ -102,7 +102,8 @@ def test_the_form_that_fits_on_a_line_takes_the_same_keys() -> None:
 @pytest.mark.parametrize(
     ("text", "line", "key", "allowed"),
     [
-        ('[registries."docker.io"]\nurk = "https://x"\n', 2, "urk", "there are"),
+        ('[registries."docker.io"]\nurk = "https://x"\n', 2, "urk", "did you mean url?"),
+        ('[registries."docker.io"]\nxyz = 1\n', 2, "xyz", "the settings there are mirror, include"),
         ('[registries."docker.io"]\nurl = "x"\n', 2, "url", "https://"),
         ('[registries."docker.io"]\nurl = "https://user:pw@x"\n', 2, "url", "credentials"),
         ('[registries."docker.io"]\nurl = "https://x:99999"\n', 2, "url", "URL"),
@@ -147,7 +148,7 @@ def test_the_form_that_fits_on_a_line_takes_the_same_keys() -> None:
         ('[registries.registry.mirror.corp]\ntags = "never"\n', 1, "mirror", '[registries."registry.mirror.corp"]'),
         ('[registries."docker.io".tag_rule]\n"*" = "never"\n', 1, "tag_rule", "did you mean tag_rules?"),
         ('[registries."*".tag_rule]\n"*" = "never"\n', 1, "tag_rule", "did you mean tag_rules?"),
-        ("x = 1\n", 1, "x", "no setting"),
+        ("x = 1\n", 1, "x", "unknown setting"),
         ("client_port = 29990\npeer_port = 70000\n", 2, "peer_port", "1 to 65535"),
         ('mirroring = "perhaps"\n', 1, "mirroring", "true or false"),
     ],
@@ -259,7 +260,7 @@ def test_a_project_that_is_called_like_a_registry_stays_one() -> None:
 def test_the_host_of_docker_hub_is_told_to_be_no_name_of_images() -> None:
     (remark,) = other_names(["registry-1.docker.io", "quay.io", "docker.io"])
     assert "registry-1.docker.io" in remark
-    assert "called docker.io" in remark
+    assert 'write [registries."docker.io"]' in remark
 
 
 @pytest.mark.parametrize(

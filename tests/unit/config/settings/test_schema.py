@@ -26,6 +26,7 @@ containerd_namespaces = "k8s.io,moby"
 layout_bytes_max = "10Gi"
 spool_bytes_max = 500000000
 grace_s = 1.5
+prefetch_disk_percent_max = "80%"
 verify = "always"
 mirroring = false
 registries_dir = "/etc/containerd/certs.d"
@@ -77,6 +78,9 @@ def test_a_file_with_everything_is_accepted_by_both(tmp_path: Path) -> None:
         "client_port = 70000",
         'layout_bytes_max = "ten"',
         "grace_s = -1",
+        'prefetch_join_percent = "101%"',
+        'prefetch_join_percent = "0.8%"',
+        'prefetch_copies = "3%"',
         'store = "docker"',
         'layout_dir = "here"',
         'name = ""',

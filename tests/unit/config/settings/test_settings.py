@@ -105,9 +105,7 @@ def test_a_wrong_file_is_refused_with_its_place(tmp_path: Path, text: str, named
 def test_a_character_that_a_page_put_for_a_plain_one_is_named(tmp_path: Path, text: str) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text(f"mirroring = true\r\n{text}\r\n")
-    with pytest.raises(
-        SettingsError, match=r"line 2, .*U\+(00A0|201C) stands there for a (space|plain quotation mark)"
-    ):
+    with pytest.raises(SettingsError, match=r"line 2, .*U\+(00A0|201C) with a (space|plain quotation mark)"):
         load({}, {}, file)
 
 

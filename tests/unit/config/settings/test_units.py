@@ -34,3 +34,9 @@ def test_an_unquoted_value_is_answered_with_the_line_to_write(written, right, en
     with pytest.raises(SettingsError, match=f"write {right}$"):
         read(written + end)
     assert read(right) != read("")
+
+
+@pytest.mark.parametrize("value", ["80", '"80%"', '"80 %"'])
+def test_a_percentage_may_have_a_percent_sign(value):
+    settings = read(f"prefetch_disk_percent_max = {value}\nprefetch_join_percent = {value}")
+    assert (settings.prefetch_disk_percent_max, settings.prefetch_join_percent) == (80, 80)
