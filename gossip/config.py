@@ -1,4 +1,4 @@
-"""The settings of a node, checked when they are made."""
+"""The settings of a node, validated on construction."""
 
 from __future__ import annotations
 
@@ -19,89 +19,103 @@ NAME_CHARACTERS_MAX: Final = 253
 ATTRIBUTES_MAX: Final = 16
 ATTRIBUTE_CHARACTERS_MAX: Final = 256
 SERVER_KEY_BYTES: Final = 32
-"""Of a CURVE public key."""
+"""The size of a CURVE public key."""
 
 
 OTHER_ADDRESS: Final = "other_address"
-"""The one attribute that gossip reads: an address of the other kind (IPv4, IPv6) that reaches the node as well."""
+"""The only attribute that gossip itself reads: the node's address in the other IP family, if it has both."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One node's settings. A wrong one raises `ConfigError`, which tells its name, its value and what is allowed.
+    """One node's settings. An invalid one raises `ConfigError` with its name, its value and what is allowed.
 
-    What ends in `_s` is in seconds, and should be the same at all nodes: the slowest and the hastiest of them set what
-    the cluster does.
+    Fields that end in `_s` are seconds. Use the same values on all nodes, because the nodes with the most extreme
+    values determine how the cluster behaves.
     """
 
     name: str
-    """Of this node; unique in the cluster, and the same after a restart (the Kubernetes node name)."""
+    """The node's name. It must be unique in the cluster and stay the same across restarts, like a host name."""
 
     cluster: str = "skvaller"
-    """Messages of other clusters are dropped. It keeps apart what met by mistake; against force there is the secret."""
+    """Messages with another cluster name are dropped. This guards against mistakes; only the secret authenticates."""
 
     bind_address: str = "127.0.0.1"
     """The IP address on which this node listens. Without a secret it must be a loopback address."""
 
     advertise_address: str = "127.0.0.1"
-    """The IP address or host name under which others reach this node."""
+    """The IP address or host name at which other members reach this node."""
 
     publish_port: int = 29992
     router_port: int = 29993
-    """TCP ports of the two sockets: what is published, and requests. They are advertised as they are bound."""
+    """The TCP ports for published updates and for requests. The node advertises the same ports that it binds."""
 
     zone: str = ""
-    """Where this node is: holders of the same zone are named first. Opaque to gossip otherwise."""
+    """The node's location. `Node.holders` lists members of the same zone first. The value has no other meaning."""
 
     attributes: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """More to tell others about this node, at most 16 of 256 characters; opaque to gossip but for `OTHER_ADDRESS`. They
-    go with each heartbeat, to every neighbour."""
+    """Metadata for other members: at most 16 entries, with keys and values of up to 256 characters. Gossip reads only
+    `OTHER_ADDRESS`. The attributes are sent to every neighbour with each heartbeat.
+    """
 
     seeds: tuple[str, ...] = ()
-    """At most 64 nodes to join, as `host:router_port`. A host name is looked up again at each attempt, and may mean
-    several nodes; this node itself may be among them. Three that are not likely to fail
-    together are enough. What else seeds may come from is the caller's (`Node`'s `more_seeds`)."""
+    """Up to 64 nodes to join through, as `host:router_port`. A host name is resolved at each attempt and may have
+    several addresses. The list may include this node. Three seeds that are unlikely to fail together are enough. For
+    seeds that change at run time, see `Node`'s `more_seeds`.
+    """
 
     secret: ClusterSecret | None = None
-    """What all nodes of the cluster share (`gossip.secret`). None: no encryption and no authentication, on loopback
-    only. It costs about 0.5 ms of computing at either end of a new connection."""
+    """The secret that all members share (`gossip.secret`). None turns off encryption and authentication, and is allowed
+    only on loopback. A secret costs about 0.5 ms of CPU at each end of a new connection.
+    """
 
     epoch_file: Path | None = None
-    """Where the epoch's counter is kept. Without it, or when it is lost, a restarted node learns its former epoch from
-    the others, which costs a moment and sending its content again. A node that leaves writes its keys beside it, under
-    the same name with `.keys`, and sends only what changed when it is back; that file may be missing."""
+    """The file that stores the epoch counter. Without it, a restarted node learns its previous epoch from other
+    members, which takes a moment, and sends all its keys again. A node that leaves also writes its keys to this path
+    plus `.keys`, so that it sends only the changes after a restart. That file may be missing.
+    """
 
     heartbeat_s: float = 1.0
-    """Between two heartbeats. Lower finds silent members sooner only together with `silence_s`; the traffic grows in
-    proportion (about 300 bytes to each neighbour)."""
+    """The time between heartbeats. A lower value detects failures sooner only if `silence_s` is lowered too. Each
+    heartbeat sends about 300 bytes to each neighbour.
+    """
 
     silence_s: float = 3.5
-    """A neighbour silent for so long is ranked last, and probed. At least two heartbeats, or one lost message is
-    enough. Lower finds dead members sooner and suspects stalled ones more often."""
+    """The time without a message after which a neighbour is ranked last and probed. It must cover two heartbeats, or a
+    single lost message would trigger it. A lower value detects failures sooner, and suspects stalled members more
+    often.
+    """
 
     probe_timeout_s: float = 0.5
-    """How long the answer to a ping is waited for; then others are asked to ping, and given as long. More than a round
-    trip, and than the usual stall of a node's event loop. Higher suspects the slow less often, and finds dead members
-    later by twice as much."""
+    """The timeout of a direct probe, and again of the indirect probes that follow it. It should exceed a round trip
+    plus a usual stall of the event loop. Raising it suspects slow members less often, and delays the detection of a
+    failure by twice the increase.
+    """
 
     suspicion_min_s: float = 5.0
     suspicion_max_s: float = 16.0
-    """How long a suspected member may take to deny it: from the one, when many suspect it, to the other, when one does.
-    `silence_s` + 2 `probe_timeout_s` + `suspicion_min_s` is how long a member may stall without being called DOWN, and
-    how soon it is when it lost power; raise the minimum where nodes stall for long."""
+    """The bounds of the suspicion timeout, within which a suspected member must refute. It is the maximum if one member
+    suspects, and falls to the minimum as others confirm. A member can stall for `silence_s` + 2 * `probe_timeout_s` +
+    `suspicion_min_s` without being declared DOWN, and a power loss takes as long to detect. Raise the minimum if nodes
+    stall for long.
+    """
 
     coalesce_s: float = 0.1
-    """Changes within this time of the last publication wait and go together. Higher saves messages in a burst and costs
-    that much freshness; a change after a quiet time goes out at once."""
+    """Changes within this time after a publication are batched. Raising it saves messages in a burst and delays those
+    changes by as much. A change after an idle period is published at once.
+    """
 
     sync_s: float = 2.0
-    """Between two comparisons with a random member, which repair what was lost on the way. Higher saves about 200 bytes
-    each time and repairs later."""
+    """The time between anti-entropy rounds, which repair lost updates. Raising it saves about 200 bytes for each round,
+    and delays repairs.
+    """
 
     forget_s: float = 172_800.0
-    """The record of a member that is gone is kept for so long (its content for ten minutes). At least ten times
-    `suspicion_max_s`, and more than twice as long as any partition or pause may last: a node cut off for half of it
-    forgets the others. Higher keeps more dead weight, about 1.6 KB a member; there is room for 10,000 with the live."""
+    """How long the record of a failed or departed member is kept. Its keys are kept for ten minutes. The value must be
+    at least ten times `suspicion_max_s`, and more than twice the longest partition or pause: a node that is isolated
+    for half of it forgets all other members. Each record takes about 1.6 KB, and counts towards the limit of 10,000
+    members.
+    """
 
     def __post_init__(self) -> None:
         self._check_text("name", self.name)
@@ -157,10 +171,10 @@ class Config:
 
 
 def parse_seed(seed: str) -> tuple[str, int]:
-    """Read `host:port` or `[ipv6]:port`."""
+    """Parse `host:port` or `[ipv6]:port`. Raises `ConfigError`."""
     host, separator, port = seed.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    sound = separator and host and len(host) <= NAME_CHARACTERS_MAX and port.isascii() and port.isdecimal()
-    if not sound or not 1 <= int(port) <= 65535:
+    valid = separator and host and len(host) <= NAME_CHARACTERS_MAX and port.isascii() and port.isdecimal()
+    if not valid or not 1 <= int(port) <= 65535:
         raise ConfigError("seeds", repr(seed), "host:router_port")
     return host, int(port)

@@ -1,4 +1,4 @@
-"""What a node counts. All numbers only grow; gauges are asked of the node when they are wanted."""
+"""A node's statistics: counters, which only grow, and gauges, which are computed on request."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counters:
-    """Counts since the node was made.
+    """Counts since the node was created.
 
-    `dropped` is by reason: malformed, oversized, cluster, version (not a message for this node); own_name (another
-    node has this node's name), stale_epoch, unknown_owner (late or early), part (of an answer that is not expected);
-    unsent (the way to a member was full); question (the application could not read it), answer (to no question that is
-    open).
+    `dropped` counts messages by reason:
+
+    - malformed, oversized, cluster, version: the message could not be decoded or is not for this cluster;
+    - own_name: the sender has this node's name;
+    - stale_epoch, unknown_owner: the message came too late or too early;
+    - part: a part of a state transfer that was not expected;
+    - unsent: the send queue to a member was full;
+    - question: the application could not parse the request;
+    - answer: a response without a pending request.
     """
 
     messages_in: int = 0
@@ -22,36 +27,36 @@ class Counters:
     bytes_out: int = 0
     dropped: Counter[str] = field(default_factory=Counter)
     duplicates: int = 0
-    """Deltas that were known already: every neighbour passes on everything."""
+    """Deltas that were already applied. These are normal, because every neighbour forwards every update."""
     gaps: int = 0
-    """Published messages and deltas that show that something before them was lost."""
+    """Published messages and deltas that revealed the loss of an earlier one."""
     pulls: int = 0
     syncs: int = 0
-    """Comparisons that found a difference."""
+    """Anti-entropy rounds that found a difference."""
     rebases: int = 0
     audit_mismatches: int = 0
-    """Cells that contradicted their owner, were dropped, and pulled again. More than zero means a defect."""
+    """Replicated sets that contradicted their owner and were pulled again. Any value above zero indicates a bug."""
     conflicts: int = 0
-    """Times that another node of this node's name was found, or was most likely there."""
+    """Times that another node with this node's name was found, or was very likely running."""
     suspicions: int = 0
-    """Members that this node suspected by itself."""
+    """Suspicions that this node raised itself."""
     downs: int = 0
-    """Members that went DOWN, as far as this node knows."""
+    """Times that this node learned that a member is DOWN."""
     refutations: int = 0
-    """Times that this node was suspected, or called DOWN, and denied it."""
+    """Times that this node refuted a SUSPECT or DOWN record of itself."""
     refused_keys: int = 0
-    """Keys of this node's own that exceed a limit, and are not advertised."""
+    """Keys of this node that exceed a limit and are not advertised."""
     refused_connections: int = 0
-    """Connections without a key of the cluster's, and those that ended before that was seen."""
+    """Connections without one of the cluster's keys, including those that closed during the handshake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gauges:
-    """How things stand: members by visibility (this node excluded), distinct keys, (key, member) pairs, and about how
-    many bytes of memory these take.
+    """The current state of a node.
 
-    `owners_behind` counts the members of whose set a later version is known to exist than is held here, and
-    `lag_seconds` says for how long the oldest of these has been missing.
+    The `members_` fields count the other members by visibility. `keys` counts distinct keys, `pairs` counts (key,
+    holder) pairs, and `index_bytes` estimates their memory. `owners_behind` counts the members whose set is known to
+    have a newer version than this node has, and `lag_seconds` is the age of the oldest such gap.
     """
 
     members_normal: int

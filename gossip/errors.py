@@ -1,15 +1,17 @@
-"""What the environment can do wrong, as far as a caller is told. What peers do wrong is counted and dropped
-(`DecodeError` never leaves this package)."""
+"""The exceptions of this package.
+
+A bad message from a peer raises nothing to the caller. It is counted and dropped, so `DecodeError` stays internal.
+"""
 
 from __future__ import annotations
 
 
 class GossipError(Exception):
-    """The family of this package's errors."""
+    """The base class of this package's errors."""
 
 
 class ConfigError(GossipError, ValueError):
-    """A setting cannot be used. Raised before anything was started."""
+    """A setting is invalid. Nothing was started."""
 
     def __init__(self, name: str, value: object, allowed: str) -> None:
         super().__init__(f"{name} is {value}, but must be {allowed}")
@@ -19,7 +21,7 @@ class ConfigError(GossipError, ValueError):
 
 
 class BindError(GossipError, OSError):
-    """A port of this node cannot be had: it is in use, or the address is not of this machine. Nothing was started."""
+    """A port is in use, or the bind address does not belong to this machine. Nothing was started."""
 
 
 class EpochFileError(GossipError, OSError):
@@ -27,15 +29,15 @@ class EpochFileError(GossipError, OSError):
 
 
 class DuplicateNameError(GossipError):
-    """Another running node has this node's name. This one said nothing more to the others and must be stopped."""
+    """Another running node has this node's name. This node has stopped sending, and must be closed."""
 
 
 class UnansweredError(GossipError):
-    """A member was asked something, and did not answer in time."""
+    """A member did not respond to a request in time, or is unknown."""
 
 
 class DecodeError(GossipError, ValueError):
-    """Bytes that are no message for this node. `reason` is one of malformed, oversized, cluster, version."""
+    """Received bytes are not a valid message for this node. `reason` is malformed, oversized, cluster or version."""
 
     def __init__(self, detail: str, reason: str = "malformed") -> None:
         super().__init__(detail)

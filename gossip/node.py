@@ -1,4 +1,4 @@
-"""A running member: the replica on real sockets, with one timer, the epoch file, and the search for seeds."""
+"""Runs one member of a cluster: drives a `Replica` with real sockets and one timer, and contacts the seeds."""
 
 from __future__ import annotations
 
@@ -37,32 +37,32 @@ if TYPE_CHECKING:
     Change = Callable[[bytes, float], list[Output]]
 
 SEED_ADDRESSES_MAX: Final = 16
-"""Addresses tried at once, chosen at random when the seeds mean more."""
+"""The most seed addresses contacted in one attempt. If the seeds resolve to more, a random sample is used."""
 SEEK_S: Final = 0.2
 SEEK_S_MAX: Final = 10.0
-"""A node without members asks its seeds again after so long, doubling up to the limit."""
+"""A node without members retries its seeds after `SEEK_S`, and doubles the delay up to `SEEK_S_MAX`."""
 REJOIN_S: Final = 10.0
-"""A node that has members still asks a seed from time to time: so the halves of a parted cluster find each other."""
+"""How often a node that has members still contacts one seed. This reconnects the sides of a healed partition."""
 KEYS_A_STEP: Final = 10_000
-"""A step takes less than a millisecond."""
+"""The number of keys scanned between two yields to the event loop. It takes less than a millisecond."""
 EARLY_S: Final = 0.0015
-"""Timers of uvloop may end a millisecond early, when there is nothing to do yet."""
+"""Added to each timer, because uvloop's timers can fire a millisecond early, when nothing is due yet."""
 HOLDERS_MAX: Final = 64
-"""As many holders of a key are named unless the caller says otherwise; it makes the cost of an answer independent of
-how many there are."""
+"""The default limit of `Node.holders`. It keeps the cost of a lookup independent of the number of holders."""
 
 
 class Node:
-    """One member of the cluster.
+    """One member of the cluster. Use it as an async context manager, and only from the event loop's thread.
 
-    Keys that are added before the node is entered make its epoch's base: a node that restarts with the content it had
-    need not send it again, and one that has an epoch file sends only what changed since it left. What changes while it
-    is being entered waits until it is. All methods belong to the loop's thread.
+    Keys added before the node is entered form the base of its epoch. A node that restarts with the same keys need not
+    send them again, and a node with an epoch file sends only what changed since it left. Changes made while the node is
+    being entered are applied when that has finished.
 
-    `more_seeds` is asked at each attempt to join for seeds besides those of the configuration, of the same form.
-    `refused` is told who was not taken for a member, and why, in words; not always the address is known.
-    `epoch_file_failed` is told when the epoch file cannot be read or written, and the node goes on as if it had none.
-    If this is None, the error is raised.
+    - `group_of` maps a key to the group under which `keys_in_group` lists it, or to None.
+    - `more_seeds` is called at each attempt to join, and returns seeds in addition to those of `config`.
+    - `refused` receives a message for each node that is refused, with the reason. The address is not always known.
+    - `epoch_file_failed` receives errors of the epoch file, and the node continues without the file. If it is None,
+      these errors are raised.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class Node:
         refused: Callable[[str], None] = lambda _reason: None,
     ) -> None:
         self.config = config
-        self._tell_refused = refused
+        self._report_refused = refused
         self._epoch_file_failed = epoch_file_failed
         self.counters = Counters()
         self._ahead_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -99,11 +99,11 @@ class Node:
         self._seeker: asyncio.Task[None] | None = None
         self._failure: asyncio.Future[None] | None = None
         self._held_back: list[tuple[Change, bytes]] | None = None
-        """Changes of this node's own elements that wait while these are put in order."""
+        """Changes of this node's own keys that wait while `__aenter__` sorts the keys."""
         self._conversation = Conversation(self.counters, self._rng)
 
     async def __aenter__(self) -> Self:
-        """Bind the sockets and begin to join. Raises `BindError` or `EpochFileError`."""
+        """Bind the sockets and start to join. Raises `BindError` or `EpochFileError`."""
         config = self.config
         loop = asyncio.get_running_loop()
         self._failure = loop.create_future()
@@ -131,14 +131,14 @@ class Node:
             self._transport = None
             await started.close()
             raise
-        self._seeker = loop.create_task(self._seek())
-        self._seeker.add_done_callback(self._sought)
+        self._seeker = loop.create_task(self._contact_seeds())
+        self._seeker.add_done_callback(self._seed_task_done)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leave: tell the others, and close."""
+        """Announce that this node leaves, and close the sockets."""
         assert self._transport is not None
         assert self._seeker is not None
         self._seeker.cancel()
@@ -155,7 +155,7 @@ class Node:
         assert self._failure is not None, "the node is entered first"
         await asyncio.shield(self._failure)
 
-    # This node's own elements.
+    # This node's own keys.
 
     def add(self, key: bytes) -> None:
         """This node holds `key`; nothing happens when that is known. 1 to 1024 bytes, at most 65,536 keys.
@@ -176,10 +176,10 @@ class Node:
         self._change(self._replica.remove, key)
 
     def holds(self, key: bytes) -> bool:
-        """Whether `key` is among this node's own elements."""
+        """Return whether this node holds `key`."""
         return self._replica.set.holds(key)
 
-    # What is known.
+    # Queries, answered from memory.
 
     @property
     def me(self) -> Member:
@@ -187,42 +187,42 @@ class Node:
         return self._replica.me
 
     def members(self) -> list[Member]:
-        """The visible others, those ranked last at the end."""
+        """Return the other visible members by name, with those that are ranked last at the end."""
         return self._replica.lookup.members()
 
     def member(self, name: str) -> Member | None:
-        """A visible other, by name."""
+        """Return the visible member of this name, or None."""
         other = self._replica.membership.others.get(name)
         return None if other is None or other.visibility is Visibility.HIDDEN else other.member
 
     def ranked_last(self, name: str) -> bool:
-        """Whether a member is silent, suspected, or said to be down: it may be gone, and others are better sources."""
+        """Return whether a member is unresponsive, suspected or reported down. Other members are better sources."""
         other = self._replica.membership.others.get(name)
         return other is not None and other.visibility is Visibility.LAST
 
     def holders(self, key: bytes, limit: int = HOLDERS_MAX) -> list[Member]:
-        """At most `limit` of the visible members that hold `key`; without this node.
+        """Return up to `limit` other visible members that hold `key`.
 
-        Those of this node's zone come first, those ranked last come last. Which of very many are named is left to
-        chance, so that not all ask the same ones.
+        Members of this node's zone come first, and members that are ranked last come last. If there are more holders
+        than `limit`, the selection is random, which spreads the load.
         """
         return self._replica.lookup.holders(key, limit, self._rng.getrandbits(16))
 
     def keys_in_group(self, group: bytes) -> list[bytes]:
-        """The keys of a group that any member holds, hidden ones and this node included; sorted."""
+        """Return the sorted keys of a group that any member holds, including hidden members and this node."""
         return self._replica.set.index.keys_in_group(group)
 
     @property
     def group_changes(self) -> int:
-        """Grows whenever `keys_in_group` may give another answer than before."""
+        """A counter that grows whenever the result of `keys_in_group` may have changed."""
         return self._replica.set.index.group_changes
 
     def groups_grown_since(self, changes: int) -> list[bytes]:
-        """The groups that got a new key since `group_changes` had this value. Takes time only for those."""
+        """Return the groups that got a new key since `group_changes` had this value, in time linear in the result."""
         return self._replica.set.index.groups_grown_since(changes)
 
     async def keys_beginning_with(self, prefix: bytes) -> list[bytes]:
-        """The keys that begin so and that any member holds, in no order; looked for in steps, as there may be many."""
+        """Return the keys with this prefix that any member holds, unordered. The scan yields to the event loop."""
         assert prefix, "a key that is gone is empty"
         index = self._replica.set.index
         found: list[bytes] = []
@@ -232,11 +232,11 @@ class Node:
         return found
 
     def groups(self) -> list[bytes]:
-        """All groups that any key belongs to, in no order."""
+        """Return all groups that have a key, unordered."""
         return self._replica.set.index.groups()
 
     def roster(self) -> list[tuple[Member, Visibility, int]]:
-        """All members by name, this one and those that are gone included: who, how treated, how many keys it has."""
+        """Return the record, visibility and key count of every member by name, including this node and hidden ones."""
         membership, cells = self._replica.membership, self._replica.set.cells
         known = [(other.member, other.visibility) for other in membership.others.values()]
         known.append((membership.me, Visibility.NORMAL))
@@ -246,7 +246,7 @@ class Node:
         ]
 
     def gauges(self) -> Gauges:
-        """How things stand."""
+        """Return the current sizes of the member list and the index, and the replication lag."""
         by = dict.fromkeys(Visibility, 0)
         for other in self._replica.membership.others.values():
             by[other.visibility] += 1
@@ -261,13 +261,13 @@ class Node:
             *self._replica.behind(self._now()),
         )
 
-    # Between applications.
+    # Requests between applications.
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
-        """What the application at a member (or here) answers to `payload`, of at most `QUESTION_BYTES_MAX` bytes.
+        """Send a request to the application on a member, which may be this node, and return its response.
 
-        Raises `UnansweredError` when there is no such member, or no answer in time; it may have been asked
-        nonetheless.
+        `payload` has at most `QUESTION_BYTES_MAX` bytes. Raises `UnansweredError` if the member is unknown or does not
+        respond in time. It may have received the request anyway.
         """
         assert len(payload) <= QUESTION_BYTES_MAX
         if name == self.me.name:
@@ -286,9 +286,9 @@ class Node:
     async def knock(
         self, address: str, port: int, *, publishes: bool, server_key: bytes = b"", timeout_s: float
     ) -> Knock:
-        """Find out whether the node at an address lets this one in, at the port on which it publishes or the other.
+        """Test whether the node at an address accepts a connection, on its publish port or on its router port.
 
-        It is done as members do it, so nobody counts a stranger.
+        The handshake uses the cluster's keys, so a member does not count it as a refused connection.
         """
         if self._transport is None:
             return Knock.UNANSWERED
@@ -296,9 +296,9 @@ class Node:
         return await self._transport.knock(where, publishes=publishes, timeout_s=timeout_s)
 
     def answer_with(self, answer: Callable[[str, bytes], bytes]) -> None:
-        """Have questions answered: `answer` is given the name of the member that asks, and what it asks.
+        """Set the handler for requests from `ask`. It receives the sender's name and the payload.
 
-        A ValueError leaves a question without an answer, and is counted.
+        If the handler raises `ValueError`, the request is counted as dropped and gets no response.
         """
         self._conversation.answer = answer
 
@@ -311,14 +311,15 @@ class Node:
             self._held_back.append((change, key))
 
     def _now(self) -> float:
-        # Unlike the loop's clock it goes on while the machine sleeps: who slept for days must not speak of the dead. It
-        # never jumps, but begins with what all machines show, so that their heartbeats come together.
+        # CLOCK_BOOTTIME, unlike the loop's clock, advances while the machine sleeps. A node that slept for days has to
+        # notice that, or it would spread records of members that all others have forgotten. The clock never jumps. Its
+        # offset aligns it with the wall clock at the start, so that the heartbeats of all nodes coincide.
         return time.clock_gettime(time.CLOCK_BOOTTIME) + self._ahead_s
 
     def _perform(  # noqa: C901 - a table
         self, outputs: Sequence[Output], reply: transport.Reply | None = None
     ) -> None:
-        """Do what the replica wants, in order; then set the timer."""
+        """Carry out the replica's outputs in order, then set the timer."""
         sockets = self._transport
         if sockets is None:
             return
@@ -374,7 +375,7 @@ class Node:
             if self._timer_at == deadline and not self._timer.cancelled():
                 return
             self._timer.cancel()
-        self._timer_at = deadline  # uvloop's handle of what is due already cannot tell
+        self._timer_at = deadline  # uvloop's handle has no time if the callback is already due
         wait_s = deadline - self._now()
         self._timer = asyncio.get_running_loop().call_later(wait_s + EARLY_S if wait_s > 0 else 0.0, self._tick)
 
@@ -392,34 +393,34 @@ class Node:
         except DecodeError as error:
             self.counters.dropped[error.reason] += 1
             if error.reason in {"cluster", "version"}:
-                self._tell_refused(str(error))
+                self._report_refused(str(error))
             return
         if isinstance(message, Question | Answer):
-            self._drive(partial(self._converse, sender.name, message), reply)
+            self._drive(partial(self._handle_question, sender.name, message), reply)
         else:
             self._drive(partial(self._replica.receive, sender, message), reply)
 
-    def _converse(self, asker: str, message: Question | Answer, _now: float) -> list[Reply]:
+    def _handle_question(self, asker: str, message: Question | Answer, _now: float) -> list[Reply]:
         return [Reply(self._replica.sender(), answer) for answer in self._conversation.receive(asker, message)]
 
     def _connected(self, name: str) -> None:
-        # The subscription is on its way to the publisher while this dials, so nothing falls between.
+        # The subscription travels to the publisher while the replica dials for anti-entropy, so no update is missed.
         self._drive(partial(self._replica.connected, name))
 
     def _disconnected(self, name: str) -> None:
         self._drive(partial(self._replica.disconnected, name))
 
-    def _drive(self, happen: Callable[[float], Sequence[Output]], reply: transport.Reply | None = None) -> None:
-        """Let something happen now, and do what is wanted then; `run` raises what goes wrong."""
+    def _drive(self, step: Callable[[float], Sequence[Output]], reply: transport.Reply | None = None) -> None:
+        """Pass one input to the replica and carry out its outputs. Any exception makes the node fail."""
         try:
-            self._perform(happen(self._now()), reply)
+            self._perform(step(self._now()), reply)
         except Exception as error:  # noqa: BLE001 - of whatever kind
             self._fail(error)
 
     def _refused(self, address: str) -> None:
         self.counters.refused_connections += 1
         if address:
-            self._tell_refused(f"{address} does not have this cluster's secret")
+            self._report_refused(f"{address} does not have this cluster's secret")
 
     def _is_member(self, address: str) -> bool:
         """Members that are down count too, because they may only be busy."""
@@ -434,8 +435,8 @@ class Node:
 
     # Seeds.
 
-    async def _seek(self) -> None:
-        """Ask the seeds to be let in, for ever."""
+    async def _contact_seeds(self) -> None:
+        """Send join requests to the seeds until cancelled."""
         wait_s = SEEK_S
         while True:
             seeds = await self._resolve()
@@ -453,21 +454,21 @@ class Node:
                 wait_s = min(2 * wait_s, SEEK_S_MAX)
 
     async def _resolve(self) -> list[Address]:
-        """What the seeds mean now, a few of them in random order, without this node itself."""
+        """Resolve the seeds, and return a random sample of their addresses without this node's own."""
         found: dict[tuple[str, int], None] = {}
         for host, port in map(parse_seed, (*self.config.seeds, *self._more_seeds())):
             with suppress(OSError):  # includes the time-out
                 found.update(((address, port), None) for address in await self._resolver.look_up(host))
         found.pop((self.config.advertise_address, self.config.router_port), None)
-        places = self._rng.sample(list(found), min(len(found), SEED_ADDRESSES_MAX))
+        addresses = self._rng.sample(list(found), min(len(found), SEED_ADDRESSES_MAX))
         members = {(to.address, to.router_port): self._router(to) for to in self._replica.lookup.members()}
-        # Which of the secrets an unknown seed listens with is found by trying one after another.
+        # An unknown seed may listen with any of the secrets, so each attempt tries the next one.
         key = next(self._seed_keys)
-        return [members.get(place) or Address(*place, key) for place in places]
+        return [members.get(place) or Address(*place, key) for place in addresses]
 
     def _router(self, member: Member) -> Address:
         return Address(member.address_for(self.me), member.router_port, member.server_key)
 
-    def _sought(self, task: asyncio.Task[None]) -> None:
+    def _seed_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error)

@@ -1,4 +1,4 @@
-"""Today's classes with the signatures of the first release. `gossip.released` leads here; a node never imports this."""
+"""Subclasses that keep the signatures of the first release. Only `gossip.released` refers to this module."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Content(owner_sets.Content):
-    """Ignores `taught`: a replica now passes on everything that is new to it."""
+    """Ignores `taught`, because a replica now forwards every update that is new to it."""
 
     def apply(self, delta: Delta, source: str, now: float, *, taught: bool = False) -> None:
-        """Join a delta."""
+        """Merge a delta."""
         super().apply(delta, source, now)
 
     def install(self, owner: str, cell: Cell, source: str = "", now: float = 0.0, *, taught: bool = False) -> None:
@@ -32,31 +32,31 @@ class Encounters(member_records.Encounters):
     def learn(
         self, claim: Claim, now: float, *, source: str = "", witnessed: bool = False, taught: bool = False
     ) -> None:
-        """Join a record."""
+        """Merge a member's record."""
         super().learn(claim, now, source=source, witnessed=witnessed)
 
 
 class Exchange(anti_entropy.Exchange):
-    """`soon` is optional."""
+    """Makes the `soon` argument of `tick` optional."""
 
     def tick(self, now: float, soon: float | None = None) -> None:
-        """Do what is due."""
+        """Start the anti-entropy rounds that are due."""
         super().tick(now, now if soon is None else soon)
 
 
 class Gaps(gaps.Gaps):
-    """Keeps no early deltas, which was always allowed: they are pulled again."""
+    """Does not buffer out-of-order deltas. That was always allowed, because they are pulled again."""
 
     def keep(self, delta: Delta) -> None:
         """Drop the delta."""
 
     def release(self, owner: str) -> list[Delta]:
-        """No deltas."""
+        """Return no deltas."""
         return []
 
 
 class Host(Machine):
-    """The two releases differ from the sixth positional argument on: it is `saved`, a tuple, or else `replica`."""
+    """Accepts both released signatures. The sixth positional argument is `saved` if a tuple, and else `replica`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if len(args) > 5 and not isinstance(args[5], tuple):
@@ -67,8 +67,8 @@ class Host(Machine):
 
 
 class Membership(membership.Membership):
-    """Has `ringed`."""
+    """Adds the released method `ringed`."""
 
     def ringed(self, now: float) -> tuple[list[str], bool]:
-        """The members of the overlay, and whether that list will expire. Today it is the live members."""
+        """Return the members of the overlay, which are now the live ones, and False: the list never expires."""
         return self.live(), False

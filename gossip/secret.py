@@ -1,21 +1,21 @@
-"""The cluster secret, and the keys that are derived from it.
+"""Reads the cluster secret and derives keys from it.
 
-Who holds the secret is a member, and is trusted as one; there is no other identity. The CURVE key pair of the gossip
-sockets comes from it here, other keys (the mirror's peer requests) through `ClusterSecret.derive_all`.
+Every node that has the secret is trusted as a member. There is no other identity. The CURVE key pair of the gossip
+sockets is derived here, and applications can derive their own keys with `ClusterSecret.derive_all`.
 
-**The file.** A text file holds one secret in each line, the current one first, then those that were current before; 32
-bytes or more of any text, as `openssl rand -base64 32` prints them. White space around them, empty lines and comments
-(`# ...`) do not count. `openssl` and `base64` break long secrets: what is too short for a secret belongs to the line
-above. A file that is not text (ASCII) is one secret, taken as it is; in a list it is written `base64:` and its bytes in
-base64.
+**File format.** A text file has one secret on each line: the current one first, then previous ones. A secret is any
+text of at least 32 bytes, such as the output of `openssl rand -base64 32`. Surrounding white space, empty lines and
+comments (`# ...`) are ignored. `openssl` and `base64` wrap long output, so a line that is too short for a secret
+continues the line above. A file that is not ASCII is a single binary secret. To put such a secret in a list, write
+`base64:` followed by its base64 encoding.
 
-A byte order mark, or a letter like `ö` in a comment, makes a file other than ASCII. It still is one secret as it is, so
-that agents of the first release understand this one; and the secrets in its text are let in too, so that nodes whose
-file is clean are. Those cannot join through this node: `ClusterSecret.remark` says so.
+A byte order mark, or a letter such as `ö` in a comment, also makes a file non-ASCII. The whole file is then the current
+secret, as in the first release. The secrets in its text are accepted too, so nodes with a clean copy of the file can be
+members. They cannot join through this node, which `ClusterSecret.remark` explains.
 
-**Rotation.** All secrets of the file are let in; what this node itself listens with is made from the current one, which
-its record tells the others. So a cluster changes to a new secret without a pause: write it above the old one and
-restart the nodes one after another; when all have it, delete the old line and restart them once more.
+**Rotation.** A node accepts every secret in the file. It listens with the key of the current secret, and advertises
+that key in its record. To rotate without downtime, add the new secret above the old one and restart the nodes one by
+one. Then delete the old line and restart them again.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ if TYPE_CHECKING:
 SECRET_BYTES_MIN: Final = 32
 SECRET_BYTES_MAX: Final = 4096
 SECRETS_MAX: Final = 4
-"""The current one and those before it: each costs every peer request and every connection a comparison."""
+"""The limit for the current and previous secrets together. Each adds a comparison to every authentication."""
 
 FILE_BYTES_MAX: Final = 2 * SECRETS_MAX * SECRET_BYTES_MAX
-"""More than this is not read; a file that is cut there has a line that is too long, or one too many."""
+"""The most bytes read from a file. A file that is cut off here has a line that is too long, or too many lines."""
 
 _BASE64: Final = b"base64:"
-_BROKEN_AT: Final = (64, 76)
-"""After so many characters `openssl` and `base64` begin a new line."""
+_WRAP_COLUMNS: Final = (64, 76)
+"""The line lengths at which `openssl` and `base64` wrap their output."""
 _BASE64_TEXT: Final = re.compile(rb"(?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 _HASH_BYTES: Final = 32
 _SALT: Final = b"skvaller cluster secret"
@@ -60,11 +60,11 @@ class CurveKeys(NamedTuple):
 
 
 class ClusterSecret:
-    """At least 32 random bytes, and those that were the secret before. They never show in a representation."""
+    """The current secret and previous ones, each of at least 32 random bytes. `repr` never shows them."""
 
     def __init__(self, current: bytes, *previous: bytes) -> None:
         self.remark = ""
-        """What is odd about the file that it comes from, if anything."""
+        """A warning about the file that the secret was read from, or an empty string."""
         self._materials = (current, *previous)
         for material in self._materials:
             if not SECRET_BYTES_MIN <= len(material) <= SECRET_BYTES_MAX:
@@ -77,7 +77,7 @@ class ClusterSecret:
 
     @classmethod
     def from_file(cls, path: Path) -> ClusterSecret:
-        """Read the file described above; raises `ConfigError`."""
+        """Read a file in the format that this module describes. Raises `ConfigError`."""
         try:
             with path.open("rb") as file:
                 content = file.read(FILE_BYTES_MAX)
@@ -88,15 +88,15 @@ class ClusterSecret:
 
     @classmethod
     def from_content(cls, content: bytes, path: str) -> ClusterSecret:
-        """What such a file means; `path` is its name for people. Raises `ConfigError`."""
+        """Parse the content of a secret file. `path` is used only in messages. Raises `ConfigError`."""
         if content.isascii():
             return cls(*_materials(content))
         try:
-            meant = _materials(_decode(content))
-            cls(*meant)
+            listed = _materials(_decode(content))
+            cls(*listed)
         except (ConfigError, UnicodeError):
             return cls(content)
-        secret = cls(content, *meant[: SECRETS_MAX - 1])
+        secret = cls(content, *listed[: SECRETS_MAX - 1])
         secret.remark = (
             f"{path} has a byte order mark or other characters than ASCII, which count as a part of the secret: nodes "
             "whose file has none cannot join through this one. Save it as plain text on all nodes, and restart them"
@@ -104,44 +104,44 @@ class ClusterSecret:
         return secret
 
     def derive_all(self, label: bytes, length: int = 32) -> list[bytes]:
-        """A key of `length` bytes for the use that `label` names, from each secret, the current one first.
+        """Derive a key of `length` bytes from each secret, the current one first.
 
-        Keys of different labels are independent.
+        `label` names the purpose. Keys with different labels are independent.
         """
         return [hkdf(material, _SALT, label, length) for material in self._materials]
 
     def curve_keys(self) -> list[CurveKeys]:
-        """The CURVE key pair that each secret means, the current one first."""
+        """Derive a CURVE key pair from each secret, the current one first."""
         return [_pair(private) for private in self.derive_all(b"gossip curve", SERVER_KEY_BYTES)]
 
 
 def _decode(content: bytes) -> bytes:
-    """The text of a file whose secrets are ASCII, though not all of it is. Raises `UnicodeError` when it has none."""
+    """Remove the byte order mark and the comments of a file. Raises `UnicodeError` unless the rest is ASCII."""
     wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     lines = content.decode("utf-16" if wide else "utf-8-sig").splitlines()
     return "\n".join(line for line in lines if not line.lstrip().startswith("#")).encode("ascii")
 
 
 def _materials(text: bytes) -> list[bytes]:
-    """The secrets in a text. Raises `ConfigError`."""
+    """Return the secrets in the text of a file. Raises `ConfigError`."""
     lines = [line for line in (each.strip() for each in text.split(b"\n")) if line]
     secrets = [line for line in lines if not line.startswith(b"#")]
-    if not secrets:  # a password may begin like a comment, but is one word
+    if not secrets:  # a password may start with #, but has no spaces
         secrets = [line for line in lines if len(line) >= SECRET_BYTES_MIN and len(line.split()) == 1]
     if lines and not secrets:
         raise ConfigError("secret", "a comment", f"a line of at least {SECRET_BYTES_MIN} random characters")
     joined: list[bytes] = []
     for line in secrets:
-        if len(line) < SECRET_BYTES_MIN and joined and _goes_on(joined[-1], line):
+        if len(line) < SECRET_BYTES_MIN and joined and _is_wrapped(joined[-1], line):
             joined[-1] += line
         else:
             joined.append(line)
     return [_material(line) for line in joined] or [b""]
 
 
-def _goes_on(line: bytes, after: bytes) -> bool:
-    """Whether a secret in base64 was broken after the first of two lines."""
-    return len(line) in _BROKEN_AT and _BASE64_TEXT.fullmatch(line + after) is not None
+def _is_wrapped(line: bytes, after: bytes) -> bool:
+    """Return whether two lines are one base64 secret that was wrapped."""
+    return len(line) in _WRAP_COLUMNS and _BASE64_TEXT.fullmatch(line + after) is not None
 
 
 def _material(line: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Machines, time, and a network that misbehaves: what `gossip.simulation` is played on."""
+"""A discrete-event model of machines and an unreliable network, on which `gossip.simulation` runs."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """What the network does to a message: probabilities, and latency in seconds, evenly spread; between nodes of two
-    zones it is `latency_between_s`, if that is given.
+    """The network's faults: the probabilities of loss and duplication, and a uniform range of latency in seconds.
 
-    `ordered`: messages from one node to another do not overtake each other, as on one connection.
+    `latency_between_s`, if given, applies between zones. With `ordered`, messages between two nodes keep their order,
+    as on a TCP connection.
     """
 
     loss: float = 0.0
@@ -44,7 +44,7 @@ class Faults:
 
 
 class Port(Enum):
-    """The two ports of a node, as a firewall tells them apart."""
+    """The two ports of a node, which a firewall can block separately."""
 
     PUBLISH = "publish"
     ROUTER = "router"
@@ -52,7 +52,7 @@ class Port(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A tracked change: when it was made, and how long it took to each other node that ran then, in seconds."""
+    """A tracked change: when it was made, and its latency in seconds to each other node that was running then."""
 
     made_at: float
     latencies: array[float] = field(default_factory=lambda: array("d"))
@@ -60,11 +60,12 @@ class Change:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """A node's machine: what stays when its process ends is the epoch's counter, and the keys `saved` as one ended.
+    """A node's machine. The epoch `counter` and the `saved` keys survive the end of its process.
 
-    `port` is its address: that of the publisher, and the next one is the router's. `listens_to` are publish ports by
-    name; `awaits` are the tracked changes that have not arrived here. `turn_s` is how long a busy event loop takes for
-    each turn: all that came meanwhile is done then. 0 is a loop that has nothing else to do.
+    `port` serves as its address: it is the publish port, and the router port is the next one. `life` changes whenever a
+    process starts or ends. `listens_to` has the publish port of each neighbour, and `awaits` the tracked changes that
+    have not arrived yet. `turn_s` is the length of one iteration of a busy event loop, which delays all work to the
+    next iteration. It is 0 for an idle loop.
     """
 
     name: str
@@ -77,31 +78,31 @@ class Machine:
     life: int = 0
     listens_to: dict[str, int] = field(default_factory=dict)
     deadline: float = inf
-    """When the replica wants to be called, by its clock; `timer_at` is when it will be, in the simulation's time."""
+    """The replica's next deadline on the machine's clock. `timer_at` is when its timer fires, in simulated time."""
     timer_at: float = inf
     stalled_until: float = 0.0
     turn_s: float = 0.0
     stood: tuple[Epoch, int] | None = None
-    """The epoch and version of its own set that were seen last."""
+    """The last recorded epoch and version of the node's own set."""
     awaits: dict[tuple[str, Epoch, int], Change] = field(default_factory=dict)
     arrived: dict[str, float] = field(default_factory=dict)
-    """When the latest message of each other node arrives, on ordered connections."""
+    """On ordered connections, the arrival time of the latest message from each other node."""
     messages_in: int = 0
     bytes_in: int = 0
     bytes_out: int = 0
 
     def clock(self, now: float) -> float:
-        """What this machine's clock shows."""
+        """Convert simulated time to this machine's clock."""
         return now + self.clock_s
 
     def turn(self, time: float) -> float:
-        """When this machine's event loop does what is due or arrives at a time."""
+        """Return when this machine's event loop handles work that becomes due at `time`."""
         return ceil(time / self.turn_s) * self.turn_s if self.turn_s else time
 
 
 @dataclass(frozen=True, slots=True)
-class _Letter:
-    """A message on its way: from whom in which of its lives, its bytes, and what they say unless they are decoded."""
+class _InFlight:
+    """A message in transit, with the process that sent it. `said` is None if the receiver must decode `frames`."""
 
     origin: Machine
     origin_life: int
@@ -111,9 +112,9 @@ class _Letter:
 
 
 class Network(ABC):
-    """Events in the order of their time, and messages from node to node.
+    """An event queue in simulated time that delivers messages between machines.
 
-    Messages are decoded once in `decode_every`, otherwise they are passed on as they are.
+    One message in `decode_every` is decoded from its bytes. The others are delivered as objects, which is faster.
     """
 
     def __init__(self, seed: int, faults: Faults, decode_every: int) -> None:
@@ -121,7 +122,7 @@ class Network(ABC):
         self.events = 0
         self.faults = faults
         self.changes: list[Change] = []
-        """The tracked ones."""
+        """The tracked changes."""
         self.dice = random.Random(f"{seed} network")  # noqa: S311 - reproducible by intention
         self._decode_every = decode_every
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -133,43 +134,42 @@ class Network(ABC):
 
     @property
     def trace(self) -> str:
-        """A hash of every message delivered so far, and when, as far as they are decoded."""
+        """A hash of the decoded messages that have been delivered so far, and of their times."""
         return self._trace.hexdigest()
 
     def partition(self, *sides: Iterable[str]) -> None:
-        """Only nodes of one side hear each other; those not named are on a side of their own together."""
+        """Partition the network into these sides. The nodes that are not named form one more side."""
         self._sides = {name: number for number, side in enumerate(sides, 1) for name in side}
 
     def close(self, clients: Iterable[str], server: str, ports: Iterable[Port]) -> None:
-        """A firewall lets none of these nodes connect to those ports of a node. What that one dials itself works on,
-        answers included."""
+        """Block connections from `clients` to these ports of `server`. Connections that the server opens still work."""
         self._closed.update((client, server, port) for port in ports for client in clients)
 
     def open(self) -> None:
-        """No firewall is in the way any more."""
+        """Remove all firewall rules."""
         self._closed.clear()
 
     def heal(self) -> None:
-        """From now on the network is perfect."""
+        """Remove all partitions, firewall rules and faults."""
         self._sides = {}
         self._closed.clear()
         self.faults = Faults(ordered=self.faults.ordered)
 
     def parted(self, one: Machine, other: Machine) -> bool:
-        """Whether nothing gets from one to the other."""
+        """Return whether a partition separates two machines."""
         return bool(self._sides) and self._sides.get(one.name, 0) != self._sides.get(other.name, 0)
 
     def reaches(self, client: Machine, server: Machine, port: Port) -> bool:
-        """Whether one can have a connection to that port of the other, over which both speak."""
+        """Return whether `client` can open a connection to this port of `server`."""
         return (client.name, server.name, port) not in self._closed and not self.parted(client, server)
 
     def at(self, time: float, happen: Callable[[], None]) -> None:
-        """Let something happen at a time to come."""
+        """Schedule a callback at a simulated time."""
         self._tie += 1
         heapq.heappush(self._heap, (time, self._tie, happen))
 
     def run(self, duration_s: float) -> None:
-        """Let time pass."""
+        """Advance simulated time, and run the events that become due."""
         end = self.now + duration_s
         while self._heap and self._heap[0][0] <= end:
             self.now, _, happen = heapq.heappop(self._heap)
@@ -179,17 +179,17 @@ class Network(ABC):
 
     @abstractmethod
     def act(self, host: Machine, outputs: Sequence[Output], asker: tuple[Machine, int] | None = None) -> None:
-        """Do what a replica wants; `asker` is whom it answers, in which of its lives."""
+        """Carry out a replica's outputs. `asker` is the machine and process that replies go to."""
 
     def dispatch(self, host: Machine, sender: Sender, message: Message, receivers: list[tuple[Machine, int]]) -> None:
-        """Send a message to processes: each a host and which of its lives."""
+        """Send a message to processes, each given as a machine and its `life`."""
         assert host.replica is not None
         frames = encode(host.replica.config.cluster, sender, message)
         size = sum(map(len, frames))
         host.bytes_out += size * len(receivers)
         self._sent += 1
         said = None if self._sent % self._decode_every == 0 else (sender, message)
-        letter = _Letter(host, host.life, frames, size, said)
+        in_flight = _InFlight(host, host.life, frames, size, said)
         faults = self.faults
         for receiver, life in receivers:
             near = faults.latency_between_s is None or receiver.zone == host.zone
@@ -202,26 +202,26 @@ class Network(ABC):
                     continue
                 if faults.ordered:
                     arrival = receiver.arrived[host.name] = max(arrival, receiver.arrived.get(host.name, 0.0))
-                self.at(receiver.turn(arrival), partial(self._deliver, letter, receiver, life))
+                self.at(receiver.turn(arrival), partial(self._deliver, in_flight, receiver, life))
 
-    def _deliver(self, letter: _Letter, receiver: Machine, life: int) -> None:
-        if self.parted(letter.origin, receiver):
+    def _deliver(self, in_flight: _InFlight, receiver: Machine, life: int) -> None:
+        if self.parted(in_flight.origin, receiver):
             return
         if receiver.life != life or receiver.replica is None:
             return
         if self.now < receiver.stalled_until:
-            # Just after what its own machine tells it: a connection's end comes another way than what was said over it.
-            self.at(nextafter(receiver.stalled_until, inf), partial(self._deliver, letter, receiver, life))
+            # Deliver it just after the disconnects that also waited. On real sockets those arrive by another path.
+            self.at(nextafter(receiver.stalled_until, inf), partial(self._deliver, in_flight, receiver, life))
             return
         receiver.messages_in += 1
-        receiver.bytes_in += letter.size
-        said = letter.said
+        receiver.bytes_in += in_flight.size
+        said = in_flight.said
         if said is None:
-            path = f"{self.now!r} {letter.origin.name} {receiver.name} "
-            self._trace.update(path.encode() + b" ".join(letter.frames))
-            said = decode(receiver.replica.config.cluster, letter.frames)
+            path = f"{self.now!r} {in_flight.origin.name} {receiver.name} "
+            self._trace.update(path.encode() + b" ".join(in_flight.frames))
+            said = decode(receiver.replica.config.cluster, in_flight.frames)
         outputs = receiver.replica.receive(*said, receiver.clock(self.now))
-        self.act(receiver, outputs, (letter.origin, letter.origin_life))
+        self.act(receiver, outputs, (in_flight.origin, in_flight.origin_life))
         if receiver.awaits and isinstance(said[1], Deltas | Part | Heads) and receiver.replica is not None:
             self._arrive(receiver, receiver.replica)
 

@@ -1,11 +1,10 @@
-"""A whole cluster in one thread, in simulated time: the product's own `Replica` on a network that misbehaves.
+"""Runs a whole cluster of real `Replica`s in one thread, in simulated time, on an unreliable network.
 
-Everything follows from the seed, also under another PYTHONHASHSEED. Each node's clock has an offset of its own, so
-whoever compared clocks of two nodes would be found out. All messages are encoded, which counts their bytes, and decoded
-as on real sockets unless `decode_every` says that most are passed on as they are.
+A run is determined by its seed, whatever the PYTHONHASHSEED. Each node's clock has its own offset, which exposes code
+that compares the clocks of two nodes. Every message is encoded to count its bytes, and is decoded again unless
+`decode_every` skips that.
 
-What it does not model: bandwidth, queues, and the time that a node needs to compute, except as a busy event loop
-(`Machine.turn_s`).
+Bandwidth, queues and CPU time are not modelled, except as a busy event loop (`Machine.turn_s`).
 """
 
 from __future__ import annotations
@@ -39,17 +38,17 @@ __all__ = ["Faults", "Port", "Simulation", "Snapshot"]
 FIRST_PORT: Final = 1001
 CONNECT_S: Final = 0.002
 RECONNECT_S_MAX: Final = 0.2
-"""ZeroMQ tries again so often to reach a process that is not there."""
+"""The interval at which ZeroMQ retries a connection to a process that is not running."""
 SEEK_S: Final = 1.0
 REJOIN_S: Final = 10.0
 ROUNDING_S: Final = 1e-9
 CHECK_EVERY: Final = 20
-"""The invariants of a node are checked once in so many times that anything happens to one."""
+"""A node's invariants are checked after one input in this many."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A machine's memory and disk, and what its clock showed."""
+    """A copy of a machine's memory and disk, and the reading of its clock."""
 
     replica: Replica
     counter: int
@@ -57,11 +56,11 @@ class Snapshot:
 
 
 class Simulation(Network):
-    """A cluster of simulated nodes; `now` is in seconds from the beginning.
+    """A cluster of simulated nodes. `now` is the time in seconds since the start.
 
-    `seeds` are the names of the nodes that everybody asks to be let in (none: those that run then); `zones` are those
-    of the nodes that have one. `check_every` 0 leaves out all checks, which cost far more than the simulation; `config`
-    are settings for all nodes.
+    `seeds` names the nodes to join through. If it is empty, all running nodes are seeds. `zones` maps names to zones,
+    and `config` has settings for all nodes. `check_every` 0 turns off the invariant checks, which cost far more than
+    the simulation itself.
     """
 
     def __init__(
@@ -85,36 +84,35 @@ class Simulation(Network):
         self._nodes = random.Random(f"{seed} nodes")  # noqa: S311 - reproducible by intention
         self._ports = count(FIRST_PORT, 2)
         self._by_port: dict[int, Machine] = {}
-        """Whose machine has an address now, by the port of its router."""
+        """The machine that currently has each router port."""
         self._listeners: dict[int, dict[tuple[int, str], Machine]] = {}
-        """Who dials a publisher's port, by its own port and whom it expects there."""
+        """The subscribers of each publish port, keyed by their own port and the name that they expect there."""
         self._acts = 0
         self._history: dict[tuple[str, Epoch, int], list[Addition]] = {}
         self._forked: set[tuple[str, Epoch]] = set()
-        """Epochs that went on from a snapshot: they have more than one history."""
+        """The epochs that were restored from a snapshot, and therefore have more than one history."""
 
     def replica(self, name: str) -> Replica:
-        """The running replica of a node."""
+        """Return the replica of a running node."""
         replica = self.hosts[name].replica
         assert replica is not None, f"{name} does not run"
         return replica
 
     def running(self) -> list[str]:
-        """The names of the nodes that run."""
+        """Return the names of the running nodes."""
         return [name for name, host in self.hosts.items() if host.replica is not None]
 
-    # What happens to nodes.
+    # Actions on nodes.
 
     def start(self, name: str, keys: Iterable[bytes] = (), *, instead_of: str = "") -> None:
-        """Start a node, for the first time or again, with the keys that it has; perhaps on a new machine that was given
-        the address of one that is gone."""
+        """Start or restart a node with these keys. With `instead_of`, it takes over that node's address."""
         if instead_of:
-            self._place(name, self.hosts[instead_of].port)
+            self._assign_address(name, self.hosts[instead_of].port)
         host = self._boot(name, keys)
         self._seek(host, host.life)
 
     def start_acquainted(self, content: Mapping[str, Sequence[bytes]]) -> None:
-        """Start nodes that know each other and their keys, as after a long time. No message is sent for that."""
+        """Start nodes that already know each other and each other's keys, without simulating the joins."""
         hosts = [self._boot(name, keys) for name, keys in content.items()]
         claims = [Claim(self.replica(host.name).me) for host in hosts]
         snapshots = [self.replica(host.name).set.snapshot(host.name) for host in hosts]
@@ -130,35 +128,37 @@ class Simulation(Network):
         ]
         for host in hosts:
             replica = self.replica(host.name)
-            teacher = hosts[0] if host is not hosts[0] else hosts[-1]
-            sender = Sender(teacher.name, self.replica(teacher.name).me.epoch)
+            source = hosts[0] if host is not hosts[0] else hosts[-1]
+            sender = Sender(source.name, self.replica(source.name).me.epoch)
             for part in parts:
                 self.act(host, replica.receive(sender, part, host.clock(self.now)))
             self._seek(host, host.life, first=False)
 
     def crash(self, name: str, *, lose_epoch: bool = False, silently: bool = False) -> None:
-        """End a node's process without a word, perhaps with its disk. `silently`: not even its connections break, as
-        when it loses power."""
+        """Kill a node's process. `lose_epoch` also loses its disk.
+
+        With `silently` its connections do not break, as after a power loss.
+        """
         self._end(self.hosts[name], lose_epoch=lose_epoch, silently=silently)
 
     def leave(self, name: str) -> None:
-        """End a node's process in good order."""
+        """Stop a node's process gracefully."""
         host = self.hosts[name]
         self.act(host, self.replica(name).leave(host.clock(self.now)))
         self.crash(name)
 
     def stall(self, name: str, duration_s: float) -> None:
-        """A node does nothing for a while; what is due or arrives meanwhile is done afterwards."""
+        """Pause a node. Its timers and incoming messages are handled afterwards."""
         host = self.hosts[name]
         host.stalled_until = max(host.stalled_until, self.now + duration_s)
 
     def leap(self, duration_s: float) -> None:
-        """All machines sleep at the same time: their clocks go on, and nothing else happens. So days pass quickly."""
+        """Advance the clocks of all machines without running anything, as if all slept. This skips days quickly."""
         for host in self.hosts.values():
             host.clock_s += duration_s
 
     def snapshot(self, name: str) -> Snapshot | None:
-        """A machine as it is now. None while its process does something in steps: those cannot be copied."""
+        """Copy a machine's state. Return None during work in steps, because generators cannot be copied."""
         host = self.hosts[name]
         try:
             return Snapshot(copy.deepcopy(self.replica(name)), host.counter, host.clock(self.now))
@@ -166,14 +166,14 @@ class Simulation(Network):
             return None
 
     def restore(self, name: str, snapshot: Snapshot) -> None:
-        """A machine goes on from a snapshot, its clock included. All its connections broke."""
+        """Restore a machine and its clock from a snapshot. All its connections break."""
         host = self.hosts[name]
         if host.replica is not None:
             self._end(host)
         host.replica = replica = copy.deepcopy(snapshot.replica)
         host.counter, host.clock_s = snapshot.counter, snapshot.clock - self.now
         self._forked.add((name, replica.me.epoch))
-        self._expect(host)
+        self._reconnect_subscribers(host)
         for name_of_other, other in replica.membership.linked.items():
             self._link(host, other.member)
             self.at(self.now, partial(self._disconnected, host, host.life, name_of_other))
@@ -181,7 +181,7 @@ class Simulation(Network):
         self._seek(host, host.life, first=False)
 
     def add(self, name: str, key: bytes, *, tracked: bool = False) -> None:
-        """A node gets a key; how long it takes to all others is noted in `changes` if it is `tracked`."""
+        """Add a key on a node. If `tracked`, its latency to every other node is recorded in `changes`."""
         host = self.hosts[name]
         outputs = self.replica(name).add(key, host.clock(self.now))
         if tracked:
@@ -193,19 +193,19 @@ class Simulation(Network):
         self.act(host, outputs)
 
     def remove(self, name: str, key: bytes) -> None:
-        """A node loses a key."""
+        """Remove a key on a node."""
         host = self.hosts[name]
         self.act(host, self.replica(name).remove(key, host.clock(self.now)))
 
-    # Judgement.
+    # Checks.
 
     def check(self) -> None:
-        """Assert that every replica keeps its invariants and holds exact prefixes of its owners' histories (I2)."""
+        """Assert every replica's invariants, and that its cells are exact prefixes of their owners' histories (I2)."""
         for name in self.running():
             self._check(self.replica(name))
 
     def differences(self) -> list[str]:
-        """What keeps the running nodes from agreeing; nothing when they have converged."""
+        """Describe how the running nodes disagree. The list is empty if they have converged."""
         running = self.running()
         found = []
         for name in running:
@@ -221,11 +221,11 @@ class Simulation(Network):
         return found
 
     def views(self, of: str) -> list[Visibility | None]:
-        """How each other running node sees a member; None when it does not know it."""
+        """Return a member's visibility on each other running node, or None where it is unknown."""
         others = [self.replica(name).membership.others.get(of) for name in self.running() if name != of]
         return [None if other is None else other.visibility for other in others]
 
-    # How it works.
+    # Internals.
 
     def _check(self, replica: Replica) -> None:
         replica.check()
@@ -238,23 +238,23 @@ class Simulation(Network):
                 f"seed {self.seed}: {replica.me.name} holds what {owner} never had at {epoch}, {version}"
             )
 
-    def _note(self, host: Machine, replica: Replica) -> None:
-        """Remember where a node's own set stands now."""
-        stands, before = replica.set.at(host.name), host.stood
-        if stands == before:
+    def _record_version(self, host: Machine, replica: Replica) -> None:
+        """Record the current version of a node's own set in the history."""
+        current, before = replica.set.at(host.name), host.stood
+        if current == before:
             return
-        host.stood = stands
-        self._history.setdefault((host.name, *stands), replica.set.elements(host.name))
-        if before is not None and before[0] != stands[0]:
-            # An epoch that begins while the node runs has the base of the one before, and others may hold only that.
+        host.stood = current
+        self._history.setdefault((host.name, *current), replica.set.elements(host.name))
+        if before is not None and before[0] != current[0]:
+            # An epoch that starts on a running node keeps the previous base, and other replicas may have only that.
             size = replica.set.head().base_count
             if (base := self._history.get((host.name, before[0], size))) is not None:
-                self._history.setdefault((host.name, stands[0], size), base)
+                self._history.setdefault((host.name, current[0], size), base)
 
     def _boot(self, name: str, keys: Iterable[bytes]) -> Machine:
         host = self.hosts.get(name)
         if host is None or self._by_port[host.port + 1] is not host:
-            host = self._place(name, next(self._ports))
+            host = self._assign_address(name, next(self._ports))
         assert host.replica is None, f"{name} runs already"
         host.life += 1
         ports = {"publish_port": host.port, "router_port": host.port + 1}
@@ -264,40 +264,40 @@ class Simulation(Network):
         for key in keys:
             host.replica.add(key, host.clock(self.now))
         self.act(host, host.replica.start(host.clock(self.now)))
-        self._expect(host)
+        self._reconnect_subscribers(host)
         return host
 
     def create(self, config: Config, counter: int, rng: random.Random) -> Replica:
-        """The replica of a node that starts."""
+        """Create the replica for a starting node."""
         ended, keys = self.hosts[config.name].saved
         former = keys if ended == counter else ()
         replica = Replica(config, counter=counter, rng=rng, counters=Counters(), former=former)
-        if former:  # the epoch begins with them, before anybody sees it
+        if former:  # the epoch starts with these keys, in a state that `_record_version` never sees
             self._history[config.name, replica.me.epoch, len(former)] = list(enumerate(sorted(former), 1))
         return replica
 
-    def _place(self, name: str, port: int) -> Machine:
-        """Give a node a machine with this address; what its disk holds goes with it."""
+    def _assign_address(self, name: str, port: int) -> Machine:
+        """Move a node and its disk to a machine with this address."""
         host = self.hosts.get(name)
         if host is None:
-            clock_s = float(round(self._nodes.uniform(0, 1e6)))  # a second begins everywhere at the same moment
+            clock_s = float(round(self._nodes.uniform(0, 1e6)))  # whole seconds, so that heartbeats coincide
             host = self.hosts[name] = Machine(name, self._zones.get(name, ""), port, clock_s)
         host.port = port
         self._by_port[port + 1] = host
         return host
 
-    def _expect(self, host: Machine) -> None:
-        """Those who dial a machine's publisher reach it soon."""
+    def _reconnect_subscribers(self, host: Machine) -> None:
+        """Schedule the reconnects of the subscribers to a machine's publish port."""
         for (_, dialled), listener in self._listeners.get(host.port, {}).items():
             due = self.now + CONNECT_S + self.dice.uniform(0, RECONNECT_S_MAX)
             self.at(due, partial(self._connected, listener, listener.life, dialled))
 
     def act(self, host: Machine, outputs: Sequence[Output], asker: tuple[Machine, int] | None = None) -> None:
-        """Do what a replica wants; `asker` is whom it answers, in which of its lives."""
+        """Carry out a replica's outputs and set its timer. `asker` is the machine and process that replies go to."""
         replica = host.replica
         assert replica is not None
         if self._check_every:
-            self._note(host, replica)
+            self._record_version(host, replica)
             self._acts += 1
             if self._acts % self._check_every == 0:
                 self._check(replica)
@@ -309,21 +309,21 @@ class Simulation(Network):
         due = host.deadline - host.clock_s
         if due < host.timer_at:
             host.timer_at = due
-            # What is due at once is done in the next turn of the loop.
+            # Work that is already due runs in the next loop iteration.
             turn = host.turn(max(nextafter(self.now, inf), due)) if host.turn_s else max(self.now, due)
             self.at(turn, partial(self._tick, host, host.life, due))
 
     def perform(self, host: Machine, output: Output, asker: tuple[Machine, int] | None) -> None:
-        """Do one thing that a replica wants."""
+        """Carry out one output of a replica."""
         match output:
             case Publish(sender, message):
-                self._spread(host, sender, message)
+                self._publish(host, sender, message)
             case Send(sender, to, message):
                 receiver = self._by_port.get(to.router_port)
                 if receiver is not None and self.reaches(host, receiver, Port.ROUTER):
                     self.dispatch(host, sender, message, [(receiver, receiver.life)])
             case Reply(sender, message):
-                # It goes back over the connection on which the message came, whoever dialled.
+                # A reply uses the connection of the request, whichever side opened it.
                 if asker is not None and any(
                     self.reaches(*two, Port.ROUTER) for two in ((asker[0], host), (host, asker[0]))
                 ):
@@ -377,31 +377,31 @@ class Simulation(Network):
             self.act(host, host.replica.disconnected(name, host.clock(self.now)))
 
     def _stalled(self, host: Machine, resume: Callable[[], None]) -> bool:
-        """Whether a node does nothing now; if so, it does this when its stall is over."""
+        """Return whether a node is paused. If so, schedule `resume` for the end of the pause."""
         stalled = self.now < host.stalled_until
         if stalled:
             self.at(host.stalled_until, resume)
         return stalled
 
     def _tick(self, host: Machine, life: int, timer_at: float) -> None:
-        # Every earlier deadline sets a timer; only the earliest counts.
+        # Each earlier deadline adds a timer, so ignore the superseded ones.
         if host.life != life or host.replica is None or host.timer_at != timer_at:
             return
         if self._stalled(host, partial(self._tick, host, life, timer_at)):
             return
         host.timer_at = inf
-        # Rounding must not leave the clock a hair before the deadline.
+        # Rounding must not leave the clock just before the deadline.
         late = host.deadline <= host.clock(self.now) + ROUNDING_S
         self.act(host, host.replica.tick(max(host.clock(self.now), host.deadline)) if late else ())
 
-    def _spread(self, host: Machine, sender: Sender, message: Message) -> None:
+    def _publish(self, host: Machine, sender: Sender, message: Message) -> None:
         listeners = self._listeners.get(host.port)
         if listeners:
             reached = [(other, other.life) for other in listeners.values() if self.reaches(other, host, Port.PUBLISH)]
             self.dispatch(host, sender, message, reached)
 
     def _seek(self, host: Machine, life: int, *, first: bool = True) -> None:
-        """Ask the seeds to be let in, and later one of them from time to time."""
+        """Contact all seeds while a node has no members, and one seed periodically afterwards."""
         if host.life != life or host.replica is None:
             return
         if self._stalled(host, partial(self._seek, host, life, first=first)):

@@ -1,1 +1,1 @@
-"""What does I/O: ZeroMQ sockets, names, the epoch file."""
+"""The modules that do I/O: ZeroMQ sockets, name resolution, and the epoch and key files."""

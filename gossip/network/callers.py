@@ -1,7 +1,8 @@
-"""Who was refused at a port: libzmq says only that somebody was, and which descriptor it closed after that.
+"""Finds the IP address of each client that a listening socket refuses.
 
-So the address behind each descriptor is read when its connection is accepted. A connection can be refused and closed
-before that; then its address is not known, until the same node tries again.
+libzmq reports only that a handshake failed, and then which file descriptor it closed. This module therefore reads the
+peer address of each descriptor when the connection is accepted. If a connection is closed before that, its address
+stays unknown until the client tries again.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 _ABANDONED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-"""How a caller without any secret usually ends, but also a member, when one of the two is too busy for a handshake."""
+"""The usual event for a client without a secret. A member causes it too if either side is too busy to finish."""
 _FAILURES: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, _ABANDONED)
 
 
 class Callers:
-    """Tells `refused` the address of each that is refused at `port`; "" when it is not known.
+    """Calls `refused` with the address of each client that is refused at `port`, or with "" if it is unknown.
 
-    An abandoned handshake is no refusal if `is_member` says that a member has its address.
+    An abandoned handshake is not reported if `is_member` returns true for its address.
     """
 
     def __init__(
@@ -35,32 +36,32 @@ class Callers:
         self._port = port
         self._refused = refused
         self._addresses: dict[int, str] = {}
-        self._failure = 0  # libzmq's event for the connection that it closes next
+        self._failure = 0  # libzmq's failure event for the connection that it closes next
 
     def events(self) -> Mapping[int, Callable[[int], None]]:
-        """What to do with the value of each of libzmq's events."""
+        """Return a handler for each monitor event. A handler receives the event's value."""
         ends: dict[int, Callable[[int], None]] = {event: partial(self._fail, event) for event in _FAILURES}
         return ends | {zmq.EVENT_ACCEPTED: self._accept, zmq.EVENT_DISCONNECTED: self._close}
 
     def _accept(self, descriptor: int) -> None:
         self._addresses.pop(descriptor, None)
         with suppress(OSError):
-            copy = os.dup(descriptor)  # since a socket object closes its own
+            copy = os.dup(descriptor)  # because a socket object closes its descriptor
             try:
                 connection = socket.socket(fileno=copy)
             except OSError:
                 os.close(copy)
                 return
             with connection:
-                place = connection.getsockname()
-                if isinstance(place, tuple) and place[1] == self._port:  # else the number means another one by now
+                local = connection.getsockname()
+                if isinstance(local, tuple) and local[1] == self._port:  # else the descriptor has been reused
                     self._addresses[descriptor] = str(connection.getpeername()[0]).removeprefix("::ffff:")
 
     def _fail(self, event: int, _error: int) -> None:
         self._failure = event
 
     def _close(self, descriptor: int) -> None:
-        """libzmq closes a connection right after it has said that its handshake failed."""
+        """Handle a closed connection. libzmq reports it right after the failure of its handshake, if there was one."""
         address = self._addresses.pop(descriptor, "")
         failure, self._failure = self._failure, 0
         if failure and not (failure == _ABANDONED and self._is_member(address)):

@@ -1,11 +1,11 @@
-"""One ZeroMQ socket in aiozmq's hands, or without it in those of `gossip.network.zmq_connection` (Python 3.14).
+"""Connects one ZeroMQ socket to the event loop, through aiozmq or, on Python 3.14, `gossip.network.zmq_connection`.
 
-It can be told to send, connect or close from the start: aiozmq takes a turn of the loop until it has a transport, and
-what is sent meanwhile waits here. Closing never waits for what could not be sent.
+A channel can send, connect and close as soon as it is created. aiozmq needs one loop iteration to create its transport,
+and messages sent before that are queued here. Closing never waits for unsent messages.
 
-Messages are handled for `TURN_S` in a turn of the loop. Left alone, aiozmq takes ever more in one: each that is
-answered makes it look twice for others, and each of these twice again. So its reading pauses meanwhile. (aiozmq's
-`close` would leave the descriptor of a paused transport in the selector; its `abort`, which is used here, does not.)
+A channel handles messages for at most `TURN_S` in each loop iteration, and pauses aiozmq's reading meanwhile. Otherwise
+the work per iteration would grow exponentially, because each reply makes aiozmq schedule two more reads. Channels close
+with aiozmq's `abort`, because its `close` leaves the descriptor of a paused transport in the selector.
 """
 
 from __future__ import annotations
@@ -31,21 +31,22 @@ if TYPE_CHECKING:
     Frames = list[bytes]
 
 STUCK_S: Final = 5.0
-"""A connection that has not taken a message for so long is dialled anew at the next."""
+"""A connection that has accepted no message for this time is replaced when the next message is sent."""
 TURN_S: Final = 0.003
-"""How long one socket's messages are handled before other work runs. With one message in a turn, the questions of a
-hundred nodes would wait for a hundred turns, and those are long on a busy node."""
+"""How long one socket's messages are handled before other work runs. With one message per loop iteration, requests from
+a hundred nodes would wait a hundred iterations, and those are long on a busy node.
+"""
 WAITING_MAX: Final = 64
-"""Messages that wait for a connection; more are dropped."""
+"""The most messages queued while the channel opens. Further ones are dropped."""
 
 
 def _ignore(_frames: Frames) -> None:
-    """An XPUB hears subscriptions, which libzmq keeps by itself."""
+    """Discard a message. An XPUB socket receives subscriptions, which libzmq already tracks."""
 
 
 @dataclass(eq=False)
 class Channel:
-    """One socket behind aiozmq: its protocol object, and what is sent before it is open."""
+    """A ZeroMQ socket, the aiozmq protocol for it, and the messages sent before it is open."""
 
     socket: zmq.Socket[bytes]
     registry: set[Channel]
@@ -67,17 +68,17 @@ class Channel:
         await create_zmq_connection(lambda: self, self.socket.type, zmq_sock=self.socket)
 
     def connect(self, address: str, port: int) -> None:
-        """Connect the socket; libzmq goes on trying."""
+        """Connect the socket. libzmq retries until it succeeds."""
         if not self.closing:
             self.socket.connect(endpoint(address, port))
 
     def watch(self, endpoint: str, events: int, monitor: Channel) -> None:
-        """Send the socket's events to `monitor`, which lives as long as this."""
+        """Send the socket's events to `monitor`, which is closed together with this channel."""
         self.monitor = monitor
         self.socket.monitor(endpoint, events)
 
     def send(self, frames: Frames) -> bool:
-        """Send, or wait for a connection; False when too much waits already."""
+        """Send or queue a message. Return False if the queue is full or the channel is closing."""
         if self.closing:
             return False
         if self.transport is None:
@@ -85,18 +86,18 @@ class Channel:
                 self.waiting.append(frames)
                 return True
             return False
-        # aiozmq keeps what the socket does not take.
+        # aiozmq buffers what the socket does not accept.
         if self.transport.get_write_buffer_size() > MESSAGE_BYTES_MAX:
             return False
         self.transport.write(frames)
         return True
 
     def answer(self, frames: Frames) -> None:
-        """Send, if there is room; who does not get an answer asks again."""
+        """Send a reply, or drop it if the queue is full. The requester retries."""
         self.send(frames)
 
     def stuck(self, now: float) -> bool:
-        """Whether messages have waited for too long."""
+        """Return whether buffered messages have waited for longer than `STUCK_S`."""
         if self.transport is None or not self.transport.get_write_buffer_size():
             self.waiting_since = None
             return False
@@ -105,7 +106,7 @@ class Channel:
         return now - self.waiting_since > STUCK_S
 
     def close(self) -> None:
-        """Close the socket, at the latest at the next turn of the loop."""
+        """Close the socket, now or in the next loop iteration."""
         if self.closing:
             return
         self.closing = True
@@ -113,16 +114,16 @@ class Channel:
             self.socket.disable_monitor()
             self.monitor.close()
         if self.transport is not None:
-            # `close` would wait for what could not be sent.
+            # `close` would wait for unsent messages.
             self.transport.abort()
         elif not self.opening:
-            self._gone()
-        # Otherwise aiozmq watches the descriptor already, and must let go of it before it is closed.
+            self._finish_closing()
+        # Otherwise aiozmq already watches the descriptor, and `connection_made` closes the socket.
 
     # The protocol that aiozmq calls.
 
     def connection_made(self, transport: Any) -> None:
-        """The socket is in aiozmq's hands."""
+        """Take aiozmq's transport, and send the queued messages."""
         self.transport = transport
         if self.closing:
             transport.abort()
@@ -132,15 +133,15 @@ class Channel:
         self.waiting.clear()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """The socket is closed right after this."""
+        """Mark the channel as closing. aiozmq closes the socket right after this call."""
         self.closing = True
-        asyncio.get_running_loop().call_soon(self._gone)
+        asyncio.get_running_loop().call_soon(self._finish_closing)
 
     def msg_received(self, frames: Frames) -> None:
-        """A message came. It is handled in the next turn of the loop, with those that wait behind it."""
+        """Handle a message in the next loop iteration, together with those queued behind it."""
         if self.closing:
             return
-        if self.transport is None:  # uvloop reads what was there already before it says that the connection is made
+        if self.transport is None:  # uvloop delivers queued messages before `connection_made`
             asyncio.get_running_loop().call_soon(self.msg_received, frames)
             return
         self.transport.pause_reading()
@@ -159,19 +160,19 @@ class Channel:
                 self.transport.resume_reading()
 
     def _next(self) -> Frames | None:
-        """A message that waits. aiozmq reports a failure when it reads again."""
+        """Return the next queued message, or None. After an error, aiozmq reports it when it resumes reading."""
         try:
             return None if self.closing else self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.ZMQError:
             return None
 
     def pause_writing(self) -> None:
-        """The buffer is large; `send` looks at its size itself."""
+        """Do nothing, because `send` checks the size of the buffer itself."""
 
     def resume_writing(self) -> None:
-        """The buffer is small again."""
+        """Do nothing, like `pause_writing`."""
 
-    def _gone(self) -> None:
+    def _finish_closing(self) -> None:
         if not self.socket.closed:
             self.socket.close()
         self.registry.discard(self)
@@ -179,5 +180,5 @@ class Channel:
 
 
 def endpoint(address: str, port: int) -> str:
-    """The TCP endpoint in ZeroMQ's spelling."""
+    """Format a TCP endpoint for ZeroMQ."""
     return f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"

@@ -1,4 +1,4 @@
-"""The file in which a node keeps the counter of its epochs, so that a restart begins a higher one."""
+"""Stores a node's epoch counter in a file, so that each restart begins a higher epoch."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ EPOCH_FILE_BYTES_MAX: Final = 32
 
 
 def load_counter(path: Path | None) -> int:
-    """The counter that was stored last, 0 when there is none.
+    """Return the stored counter, or 0 if there is none.
 
-    A file without a number is as good as lost: the others still know the epoch.
+    A file without a valid number is treated as missing. The other members still know the previous epoch.
     """
     if path is None:
         return 0
@@ -33,10 +33,10 @@ def load_counter(path: Path | None) -> int:
 
 
 def save_counter(path: Path | None, counter: int) -> None:
-    """Store the counter so that it survives a loss of power.
+    """Store the counter so that it survives a power loss.
 
-    This blocks the loop for one fsync, at the start and in the rare case of an epoch raised later: nothing may be sent
-    before it is done.
+    This blocks the event loop for the fsync, because nothing may be sent in the new epoch before it is stored. It
+    happens at the start, and in the rare case that a running node raises its epoch.
     """
     if path is None:
         return

@@ -1,9 +1,9 @@
-"""The file in which a node keeps its keys while it does not run, so that the others need only what changed meanwhile.
+"""Stores a node's keys when it leaves, so that it has to send only the changes after a restart.
 
-It lies beside the epoch file and may always be missing, old or damaged: then the others are sent the whole set. It
-counts only for the epoch that ended with it, so a crash after the next start leaves nothing to mistake for the present.
+The file is next to the epoch file. If it is missing, outdated or damaged, the node sends its whole set instead. It is
+valid only for the epoch that wrote it, so it is ignored after a later epoch has crashed. The format is:
 
-    magic, the epoch's counter in 8 bytes, a hash of the rest in 16, then each key after its length in 2 bytes
+    magic, the epoch counter (8 bytes), a hash of the rest (16 bytes), then each key after its length (2 bytes)
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ KEY_FILE_BYTES_MAX: Final = _HEADER_BYTES + OWNER_BYTES_MAX + LENGTH_BYTES * KEY
 
 
 def load_keys(epoch_file: Path | None, counter: int) -> list[bytes]:
-    """The keys with which the epoch of this counter ended; none when that is not known."""
+    """Return the keys with which the epoch of this counter ended, or an empty list if they are unknown."""
     if epoch_file is None:
         return []
     try:
-        with _beside(epoch_file).open("rb") as file:
+        with _key_file_path(epoch_file).open("rb") as file:
             content = file.read(KEY_FILE_BYTES_MAX + 1)
     except OSError:
         return []
@@ -48,24 +48,24 @@ def load_keys(epoch_file: Path | None, counter: int) -> list[bytes]:
 
 
 def save_keys(epoch_file: Path | None, counter: int, keys: Sequence[bytes]) -> None:
-    """Keep the keys with which the epoch of this counter ends, if there is a place for them.
+    """Store the keys with which the epoch of this counter ends. Errors are ignored.
 
-    Some milliseconds for tens of thousands. What a loss of power takes of it is noticed, so nothing waits for the disk.
+    Tens of thousands of keys take a few milliseconds. There is no fsync, because the hash detects a partial write.
     """
     if epoch_file is None:
         return
     assert all(len(key) <= KEY_BYTES_MAX for key in keys)
     body = framed(keys)
-    path = _beside(epoch_file)
+    path = _key_file_path(epoch_file)
     new = path.with_name(path.name + ".new")
     with suppress(OSError):
-        new.touch(0o600)  # keys may be names that not every user of the machine is to read
+        new.touch(0o600)  # keys may contain names that other users must not read
         with new.open("wb") as file:
             file.write(_header(counter, body) + body)
         new.replace(path)
 
 
-def _beside(epoch_file: Path) -> Path:
+def _key_file_path(epoch_file: Path) -> Path:
     return epoch_file.with_name(epoch_file.name + ".keys")
 
 

@@ -1,6 +1,7 @@
-"""Questions that the application at one member asks the application at another; gossip only carries them.
+"""Matches requests and responses between the applications on two members (`Node.ask`).
 
-A question has one answer, at once, or none: who asks sets a time limit, and asks another member.
+The receiver responds immediately or not at all. Nothing is retried here: the caller sets a timeout, and can then try
+another member.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Conversation:
-    """The open questions of a node, and its application's `answer` to those of others: who asks what."""
+    """Tracks a node's pending requests, and passes incoming requests to the application's handler `answer`."""
 
     def __init__(self, counters: Counters, rng: random.Random) -> None:
         self._counters = counters
@@ -30,7 +31,7 @@ class Conversation:
 
     @contextmanager
     def asking(self, name: str, payload: bytes) -> Iterator[tuple[Question, asyncio.Future[bytes]]]:
-        """The question to send to the member `name`, and its answer, for which is listened inside the context."""
+        """Yield a request for the member `name`, and a future for the response that is valid inside the context."""
         number = next(self._numbers)
         answered = asyncio.get_running_loop().create_future()
         self._open[number] = name, answered
@@ -40,7 +41,7 @@ class Conversation:
             del self._open[number]
 
     def receive(self, sender: str, message: Question | Answer) -> list[Answer]:
-        """What the member `sender` says; returns what to reply."""
+        """Handle a request or a response from `sender`, and return the replies to send."""
         if isinstance(message, Question):
             try:
                 return [Answer(message.number, self.answer(sender, message.payload))]

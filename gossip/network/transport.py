@@ -1,18 +1,17 @@
-"""The ZeroMQ shell: frames in, frames out. It knows nothing of what they mean.
+"""Sends and receives frames over ZeroMQ, without interpreting them.
 
-A node binds an XPUB, which publishes to all who listen, and a ROUTER, which takes requests. It has one SUB for each
-member it listens to, so that each can be opened and closed alone, and a few DEALERs to those it has asked something.
-With a secret every socket is encrypted and authenticated by CURVE, and `gossip.network.zap` decides who may connect.
+A node binds an XPUB socket for its publications and a ROUTER socket for requests. It opens one SUB socket for each
+neighbour, so that each can be closed separately, and a DEALER socket for each member to which it recently sent a
+request. With a secret, CURVE encrypts and authenticates every connection, and `gossip.network.zap` authorizes clients.
 
-All sockets are made and configured here and given to aiozmq's `create_zmq_connection`, since options that are set after
-bind or connect are too late.
+Sockets are created and configured here before aiozmq gets them, because options have no effect after bind or connect.
 
-What a member can make this process buffer is bounded for each of its connections, in messages and in bytes a frame,
-with two exceptions: libzmq collects a message of any number of frames before it shows the first, and takes any number
-of published messages while this process stalls (`_SUBSCRIBE`). A member is trusted not to send without an end.
+For each connection, the number of buffered messages and the size of a frame are limited, with two exceptions. libzmq
+buffers a message with any number of frames before it delivers the first one. It also buffers any number of published
+messages while this process stalls (see `_SUBSCRIBE`). Members are trusted not to abuse that.
 
-ZMTP heartbeats stay off: with a slow reader and a finite receive limit libzmq 4.3.5 ends the process by an assertion
-(libzmq issues 3937 and 4767), and they prove nothing about a process whose loop hangs.
+ZMTP heartbeats are off. With a slow reader and a finite receive limit, they make libzmq 4.3.5 abort the process (libzmq
+issues 3937 and 4767). They would also not detect a process whose event loop hangs.
 """
 
 from __future__ import annotations
@@ -46,13 +45,14 @@ if TYPE_CHECKING:
 SOCKETS_MAX: Final = 32_768
 FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX
 PUBLISHED_FRAME_BYTES_MAX: Final = 1024 * 1024
-"""libzmq ends a connection on which a larger frame comes. It does not count the message; the codec checks the sum."""
+"""libzmq closes a connection that sends a larger frame. It does not limit the whole message, so the codec does."""
 
 DEALERS_MAX: Final = 64
 DEALER_IDLE_S: Final = 30.0
 DEALER_KEEP_S: Final = 5.0
-"""A connection for requests is closed when it was idle for so long, or, to make room, `DEALER_KEEP_S` after its last
-use. Never earlier: on a busy machine connections would push each other out before one of them is made."""
+"""A DEALER socket is closed after `DEALER_IDLE_S` without use, or after `DEALER_KEEP_S` if there are too many. With a
+shorter time, the connections of a busy machine would evict each other before any handshake completed.
+"""
 LEAVE_LINGER_MS: Final = 500
 
 _CONNECTION: Final[Mapping[int, int]] = {
@@ -70,8 +70,9 @@ _PUBLISH: Final = {
     zmq.SNDHWM: 1000,
     zmq.LINGER: LEAVE_LINGER_MS,
 }
-# A finite limit would lose messages whenever the loop stalls for a moment; rate times stall bounds the memory, and a
-# process that stalls for long is ended by its supervisor. How many wait cannot be known: libzmq does not tell.
+# There is no receive limit, because any limit would drop messages when the loop stalls briefly. The message rate times
+# the length of the stall bounds the memory, and a supervisor ends a process that stalls for long. libzmq does not
+# report the length of this queue.
 _SUBSCRIBE: Final = {
     **_CONNECTION,
     zmq.MAXMSGSIZE: PUBLISHED_FRAME_BYTES_MAX,
@@ -81,11 +82,11 @@ _SUBSCRIBE: Final = {
     zmq.RECONNECT_IVL_MAX: 10_000,
     zmq.CONNECT_TIMEOUT: 3_000,
 }
-# ROUTER_MANDATORY stays off: an answer to somebody who is gone would be an error, and aiozmq closes on errors. What one
-# member sends faster than it is read waits on its own side beyond RCVHWM messages.
+# ROUTER_MANDATORY is off, because a reply to a disconnected client would be an error, and aiozmq closes the socket on
+# errors. Beyond RCVHWM messages, a fast sender's messages queue up on its own side.
 _ROUTER: Final = {**_CONNECTION, zmq.MAXMSGSIZE: FRAME_BYTES_MAX, zmq.SNDHWM: 1000, zmq.RCVHWM: 64, zmq.LINGER: 0}
-# libzmq redials, and never gives up: else each would need a watcher that tells when it is dead. It costs little, since
-# one that is not used is closed soon.
+# libzmq reconnects forever. Otherwise each socket would need a monitor to detect that it is dead. This is cheap,
+# because unused sockets are closed soon.
 _DEALER: Final = {
     **_CONNECTION,
     zmq.MAXMSGSIZE: FRAME_BYTES_MAX,
@@ -98,35 +99,35 @@ _DEALER: Final = {
     zmq.RECONNECT_IVL_MAX: 2_000,
     zmq.CONNECT_TIMEOUT: 2_000,
 }
-# Without a limit, since libzmq's thread waits when there is no room for an event, and everything waits with it.
+# There is no limit, because libzmq's I/O thread blocks when a monitor's queue is full, and that stops all sockets.
 _MONITOR: Final[Mapping[int, int]] = {zmq.RCVHWM: 0, zmq.LINGER: 0}
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """Who is told what happens; called on the loop's thread, and none of them may raise."""
+    """The callbacks of a `Transport`. They run on the event loop's thread and must not raise."""
 
     received: Callable[[Frames, Reply | None], None]
-    """A message came; the second argument answers it the way it came, None for what was published."""
+    """A message arrived. The second argument replies over the same connection, and is None for a publication."""
     connected: Callable[[str], None]
-    """From now on this node hears what the member of that name publishes."""
+    """The subscription to the member of this name is connected."""
     disconnected: Callable[[str], None]
-    """The connection to the member of that name, to which this node listens, broke."""
+    """The subscription to the member of this name lost its connection."""
     refused: Callable[[str], None]
-    """Somebody tried to connect without a key of the cluster's, or went away before it was seen. The argument is the IP
-    address, "" when it is not known."""
+    """A client had none of the cluster's keys, or disconnected during the handshake. The argument is its IP address, or
+    "" if that is unknown.
+    """
     dropped: Callable[[], None]
-    """A message could not be sent: its way is full."""
+    """A message was dropped because its send queue is full."""
     failed: Callable[[BaseException], None]
-    """The transport itself cannot go on."""
+    """The transport has failed and cannot continue."""
     is_member: Callable[[str], bool] = lambda _address: False
     """Whether a known member has this IP address."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a socket of another node is: an IP address or a host name, a port, and the public key that it listens with
-    (32 bytes; empty: that of this node's current secret)."""
+    """A socket of another node. `server_key` is its public key, or empty for that of this node's current secret."""
 
     host: str
     port: int
@@ -134,20 +135,20 @@ class Address:
 
 
 class Knock(Enum):
-    """What becomes of an attempt to connect to another node."""
+    """The result of an attempt to connect to another node."""
 
     LET_IN = auto()
     REFUSED = auto()
-    """The other node closed the connection, because it does not accept this node as a member."""
+    """The other side closed the connection during the handshake."""
     UNANSWERED = auto()
-    """There is no connection, or its handshake did not end in time."""
+    """No connection was made, or the handshake did not finish in time."""
 
 
 class Transport:
-    """The sockets of one node. `curve_keys` are the cluster's, the current pair first; none means no security.
+    """The sockets of one node. `curve_keys` are the cluster's key pairs, current first, or empty for no security.
 
-    This node listens with the current pair, and lets in clients with any of them. To another node it shows the pair
-    that this one listens with, if it is known here: that node may know no other.
+    The node listens with the current pair and accepts clients with any pair. As a client it uses the pair with which
+    the server listens, if it has that pair, because the server may know no other.
     """
 
     def __init__(self, handler: Handler, curve_keys: Sequence[CurveKeys] = ()) -> None:
@@ -165,7 +166,7 @@ class Transport:
         self._closed = False
 
     async def start(self, address: str, publish_port: int, router_port: int) -> None:
-        """Bind both sockets. Raises `BindError`, and leaves nothing open then."""
+        """Bind both sockets. On `BindError`, nothing is left open."""
         try:
             if self._curve_keys:
                 socket = self._context.socket(zmq.REP)
@@ -175,7 +176,7 @@ class Transport:
                 await authenticator.open()
             self._publisher = self._server(zmq.XPUB, _PUBLISH, address, publish_port)
             self._router = self._server(zmq.ROUTER, _ROUTER, address, router_port)
-            self._router.receive = self._asked
+            self._router.receive = self._request_received
             for server, port in ((self._publisher, publish_port), (self._router, router_port)):
                 await server.open()
                 await self._monitor(server, Callers(port, self._handler.refused, self._handler.is_member).events())
@@ -184,18 +185,18 @@ class Transport:
             raise
 
     def publish(self, frames: Frames) -> None:
-        """Send to all who listen; who reads too slowly loses messages."""
+        """Send a message to all subscribers. A subscriber that reads too slowly loses messages."""
         assert self._publisher is not None
         self._publisher.send(frames)
 
     def send(self, to: Address, frames: Frames) -> None:
-        """Send to the ROUTER at an address; answers come to `Handler.received`."""
+        """Send a message to a ROUTER socket. Replies go to `Handler.received`."""
         dealer = self._dealer(to)
         if dealer is None or not dealer.send(frames):
             self._handler.dropped()
 
     def link(self, name: str, address: Address) -> None:
-        """Listen to what a member publishes; a connection for that name is replaced."""
+        """Subscribe to a member's publications, replacing an existing subscription for that name."""
         self.unlink(name)
         socket = self._client(zmq.SUB, _SUBSCRIBE, address.server_key)
         for topic in PUBLISHED_TOPICS:
@@ -205,7 +206,7 @@ class Transport:
 
         async def connect() -> None:
             await channel.open()
-            # A connection counts when its handshake is done; before that anybody may have accepted it.
+            # Report the connection only after the handshake. Until then, any program may have accepted it.
             events: dict[int, Event] = {
                 zmq.EVENT_HANDSHAKE_SUCCEEDED: lambda _: self._handler.connected(name),
                 zmq.EVENT_DISCONNECTED: lambda _: self._handler.disconnected(name),
@@ -216,26 +217,26 @@ class Transport:
         self._spawn(connect())
 
     def unlink(self, name: str) -> None:
-        """Stop listening to a member."""
+        """Close the subscription to a member."""
         channel = self._links.pop(name, None)
         if channel is not None:
             channel.close()
 
     async def knock(self, address: Address, *, publishes: bool, timeout_s: float) -> Knock:
-        """Find out whether a socket of another node, its XPUB or its ROUTER, lets this node in."""
+        """Test whether another node's XPUB or ROUTER socket completes a handshake with this node."""
         kind, options = (zmq.SUB, _SUBSCRIBE) if publishes else (zmq.DEALER, _DEALER)
         channel = self._channel(self._client(kind, options, address.server_key))
-        found, let_in = [Knock.UNANSWERED], asyncio.Event()
+        found, accepted = [Knock.UNANSWERED], asyncio.Event()
         reached: dict[int, Event] = {
             zmq.EVENT_DISCONNECTED: lambda _: found.append(Knock.REFUSED),
-            zmq.EVENT_HANDSHAKE_SUCCEEDED: lambda _: let_in.set(),
+            zmq.EVENT_HANDSHAKE_SUCCEEDED: lambda _: accepted.set(),
         }
         try:
             async with asyncio.timeout(timeout_s):
                 await channel.open()
                 await self._monitor(channel, reached)
                 channel.connect(address.host, address.port)
-                await let_in.wait()
+                await accepted.wait()
         except TimeoutError:
             return found[-1]
         finally:
@@ -243,18 +244,18 @@ class Transport:
         return Knock.LET_IN
 
     async def close(self) -> None:
-        """Close everything; what was published last still has a moment to go out."""
+        """Close all sockets. The last publications get `LEAVE_LINGER_MS` to be sent."""
         self._closed = True
-        # Sockets are never left half in aiozmq's hands; it takes one turn of the loop.
+        # Let aiozmq finish opening its sockets first, which takes one loop iteration.
         await asyncio.gather(*self._opening, return_exceptions=True)
         channels = list(self._channels)
-        # A monitor is closed by the channel that it watches, and not before that has stopped sending events.
+        # Each channel closes its own monitor, after it has stopped sending events to it.
         monitors = {channel.monitor for channel in channels}
         for channel in channels:
             if channel not in monitors:
                 channel.close()
         await asyncio.gather(*(channel.closed.wait() for channel in channels))
-        # It waits for the publisher's linger, which bounds it.
+        # This blocks for at most the publisher's linger time.
         await asyncio.to_thread(self._context.term)
 
     # Sockets.
@@ -264,7 +265,7 @@ class Transport:
         if self._curve_keys:
             socket.curve_server = True
             socket.curve_secretkey = self._curve_keys[0].private
-            # Without a domain libzmq would not ask the handler at all.
+            # Without a domain, libzmq would not call the ZAP handler.
             socket.setsockopt(zmq.ZAP_DOMAIN, zap.DOMAIN)
             socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         channel = self._channel(socket)
@@ -294,7 +295,7 @@ class Transport:
         return channel
 
     def _dealer(self, address: Address) -> Channel | None:
-        """The connection for requests to an address; None when there is no room for another."""
+        """Return the DEALER channel to an address, opening it if needed, or None if too many are in use."""
         now = asyncio.get_running_loop().time()
         for other, old in list(self._dealers.items()):
             stuck = other == address and old.stuck(now)
@@ -316,10 +317,11 @@ class Transport:
         return dealer
 
     async def _monitor(self, watched: Channel, notify: Mapping[int, Event]) -> None:
-        """Watch a socket's events. The watcher connects before libzmq binds, or aiozmq misses the first.
+        """Pass a socket's events to `notify`.
 
-        Nothing may come between the two: libzmq would keep a watcher whose other end never comes. And the endpoint
-        must be a new one: to a watcher that is closed libzmq's thread would wait for ever to send an event.
+        The monitor connects before libzmq binds, or aiozmq would miss the first event. There must be no await between
+        these two steps, or libzmq could keep a monitor whose other end never appears. Each endpoint is used only once,
+        because libzmq's thread would block forever on sending an event to a closed monitor.
         """
         if watched.closing:
             return
@@ -342,9 +344,9 @@ class Transport:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._handler.failed(error)
 
-    # What comes.
+    # Incoming messages.
 
-    def _asked(self, frames: Frames) -> None:
+    def _request_received(self, frames: Frames) -> None:
         route, *message = frames
         self._received(partial(self._answer, route), message)
 
@@ -360,7 +362,7 @@ class Transport:
 
 
 def _event(notify: Mapping[int, Event], frames: Frames) -> None:
-    """Read libzmq's event: its number in 16 bits and a value in 32, in the machine's order."""
+    """Dispatch a monitor event, which is a 16-bit number and a 32-bit value in native byte order."""
     number, value = struct.unpack("=HI", frames[0])
     if number in notify:
         notify[number](value)

@@ -1,7 +1,7 @@
-"""Who may connect: the authentication handler that libzmq asks (ZAP, ZeroMQ RFC 27).
+"""Authorizes incoming connections for libzmq (ZAP, ZeroMQ RFC 27).
 
-Without a handler a CURVE server accepts every client that knows its public key. This one lets in only clients that
-prove to have a key pair of the cluster's own.
+Without a ZAP handler, a CURVE server accepts every client that knows its public key. This handler accepts only clients
+that prove that they have one of the cluster's key pairs.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ _VERSION: Final = b"1.0"
 
 
 def answer(request: Sequence[bytes], public_keys: Sequence[bytes]) -> list[bytes]:
-    """The reply to libzmq's request: 200 for a client whose public key is one of `public_keys` (32 bytes), else 400.
+    """Return the reply to a ZAP request: status 200 if the client's key is in `public_keys`, and 400 otherwise.
 
-    A request is [version, request id, domain, address, identity, mechanism, credentials ...]; the credentials of
-    CURVE are the client's public key in 32 raw bytes.
+    A request is [version, request id, domain, address, identity, mechanism, credentials ...]. For CURVE, the
+    credentials are the client's public key as 32 raw bytes.
     """
     request_id = request[1] if len(request) > 1 else b""
     domain_and_mechanism = (*request[2:3], *request[5:6])

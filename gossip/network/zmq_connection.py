@@ -1,6 +1,6 @@
-"""A ZeroMQ socket on asyncio's own reader: what aiozmq does, for a Python on which aiozmq cannot be imported (3.14).
+"""Runs a ZeroMQ socket on the asyncio event loop. It replaces aiozmq on Python 3.14, where that cannot be imported.
 
-It has the shape of `aiozmq.create_zmq_connection`, as far as `gossip.network.channel` uses it.
+It implements the part of `aiozmq.create_zmq_connection` that `gossip.network.channel` uses.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 async def create_zmq_connection(
     protocol_factory: Callable[[], Any], _kind: int, *, zmq_sock: zmq.Socket[bytes]
 ) -> tuple[ZmqConnection, Any]:
-    """Start reading and writing; the shape of `aiozmq.create_zmq_connection`."""
+    """Start reading and writing a socket, like `aiozmq.create_zmq_connection`."""
     protocol = protocol_factory()
     connection = ZmqConnection(zmq_sock, protocol)
     protocol.connection_made(connection)
@@ -28,7 +28,7 @@ async def create_zmq_connection(
 
 
 class ZmqConnection:
-    """One socket on the loop. libzmq's descriptor tells only of changes, so each call looks for what came meanwhile."""
+    """A transport for one socket. libzmq's descriptor is edge-triggered, so every operation checks for new events."""
 
     def __init__(self, zmq_socket: zmq.Socket[bytes], protocol: Any) -> None:
         self._socket = zmq_socket
@@ -38,55 +38,55 @@ class ZmqConnection:
         self._buffer: deque[list[bytes]] = deque()
         self._closed = False
         self._paused = False
-        self._turn: asyncio.Handle | None = None
+        self._scheduled: asyncio.Handle | None = None
 
     def start(self) -> None:
-        """Read what is there, and what comes."""
+        """Start reading, including the messages that are already queued."""
         if not self._closed:
             self._loop.add_reader(self._descriptor, self._schedule)
             self._schedule()
 
     def write(self, frames: list[bytes]) -> None:
-        """Send, or keep until the socket takes it."""
+        """Send a message, or buffer it until the socket accepts it."""
         self._buffer.append(frames)
         self._flush()
         self._schedule()
 
     def get_write_buffer_size(self) -> int:
-        """How many bytes are kept."""
+        """Return the number of buffered bytes."""
         return sum(map(len, (frame for frames in self._buffer for frame in frames)))
 
     def pause_reading(self) -> None:
-        """Read nothing until `resume_reading`."""
+        """Stop reading until `resume_reading` is called."""
         self._paused = True
 
     def resume_reading(self) -> None:
-        """Read on."""
+        """Continue reading."""
         self._paused = False
         self._schedule()
 
     def abort(self) -> None:
-        """Stop at once; what is kept is lost."""
+        """Stop immediately, and discard buffered messages."""
         if self._closed:
             return
         self._closed = True
         self._loop.remove_reader(self._descriptor)
-        if self._turn is not None:
-            self._turn.cancel()
+        if self._scheduled is not None:
+            self._scheduled.cancel()
         self._loop.call_soon(self._protocol.connection_lost, None)
 
     def _schedule(self) -> None:
-        if self._turn is None and not self._closed:
-            self._turn = self._loop.call_soon(self._work)
+        if self._scheduled is None and not self._closed:
+            self._scheduled = self._loop.call_soon(self._work)
 
     def _work(self) -> None:
-        self._turn = None
+        self._scheduled = None
         frames = None
         if not self._paused:
             with suppress(zmq.Again):
                 frames = self._socket.recv_multipart(zmq.NOBLOCK)
         self._flush()
-        # Each of these calls may have taken the signal that the descriptor would have given.
+        # Any of the calls above may have consumed the descriptor's edge.
         events = int(self._socket.getsockopt(zmq.EVENTS))
         if (events & zmq.POLLIN and not self._paused) or (events & zmq.POLLOUT and self._buffer):
             self._schedule()

@@ -1,17 +1,16 @@
-"""How a cluster would behave: a scenario is played in simulated time, and the outcome is a report.
+"""Predicts how a cluster behaves: runs a scenario in simulated time and returns a report.
 
     run = begin(Scenario(nodes=300, deaths=(Death(at_s=20, nodes=1),)))
     for elapsed_s in run.steps():
-        ...                             # show how far it is
+        ...                             # show progress
     print(to_text(run.report()))
 
-Up to `FULL_NODES_MAX` nodes the product's own `gossip.protocol.replica` is run, one for each node (`full`); in larger
-clusters a model of what matters then (`reduced`), which says what it leaves out. Both draw all chance from the
-scenario's seed, so a scenario has one outcome, and neither models bandwidth, queues, and the time that a node needs to
-compute.
+Up to `FULL_NODES_MAX` nodes, each node is a real `gossip.protocol.replica` (`full`). Larger clusters use a simplified
+model (`reduced`), whose docstring lists what it omits. Both take all randomness from the scenario's seed, so the result
+is reproducible. Neither models bandwidth, queues or CPU time.
 
-`scenario` is what can be asked, `report` what is answered, as `text` or as a `plot`; `estimate` says how long it takes.
-No module here does any I/O.
+`scenario` defines the input and `report` the output, which `text` and `plot` render. `estimate` predicts how long a run
+takes. These modules do no I/O.
 """
 
 from gossip.planning.play import Run, begin

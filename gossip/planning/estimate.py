@@ -1,6 +1,7 @@
-"""How much work a scenario is, second by second.
+"""Estimates the CPU time that each simulated second of a scenario takes.
 
-Measured on one core of a small cloud machine, in seconds of its time; elsewhere it is a measure of how far a run is.
+The constants are seconds, measured on one core of a small cloud machine. On other machines the result still shows a
+run's relative progress.
 """
 
 from __future__ import annotations
@@ -16,27 +17,27 @@ if TYPE_CHECKING:
 
 MEET_S: Final = 12e-6
 HOLD_S: Final = 2e-6
-"""To know a member, and one digest that it holds."""
+"""The cost of learning one member, and of one digest that it holds."""
 EVENT_S: Final = 60e-6
-"""To receive a message, or to do what is due."""
+"""The cost of one received message or timer."""
 DUE_PER_S: Final = 5.0
-"""How often anything is due at a node."""
+"""The number of timers that fire on a node each second."""
 ENTRY_S: Final = 9e-6
-"""One addition in a message."""
+"""The cost of one addition in a message."""
 CLAIM_S: Final = 4e-6
 CLAIMS_PER_PAIR: Final = 6.0
-"""One record in a message; records for each pair that a partition parts, and again when it heals."""
+"""The cost of one record in a message, and the records sent for each separated pair as a partition starts or heals."""
 DERIVE_S: Final = 30e-6
-"""What a death costs each node, for each other one: it makes its rings anew, several times."""
+"""The cost of a failure for each pair of nodes. Every node recomputes its rings several times."""
 REDUCED_EVENT_S: Final = 7e-6
 REDUCED_NODES: Final = 10_000
-"""In so large a cluster a message of the reduced model costs twice as much as in a small one."""
+"""The cluster size at which a message in the reduced model costs twice as much as in a small cluster."""
 FLOODS_PER_DEATH: Final = 4.0
 BATCHES_PER_S: Final = 10.0
 
 
 def estimate(scenario: Scenario) -> list[float]:
-    """The work of preparing a scenario, then that of each of its seconds."""
+    """Return the estimated cost of a scenario's setup, followed by that of each simulated second."""
     per_second = _full if scenario.full else _reduced
     nodes = scenario.nodes
     setup = nodes * math.log2(nodes) * 1e-5
@@ -48,16 +49,16 @@ def estimate(scenario: Scenario) -> list[float]:
 def _full(scenario: Scenario, second: int) -> float:
     nodes, links = scenario.nodes, _links(scenario)
     work = _idle(scenario) + scenario.adds_per_s * links * EVENT_S
-    if _rolls(scenario, second):
+    if _in_rollout(scenario, second):
         batches = min(BATCHES_PER_S, scenario.rollout_rate)
         work += links * (batches * EVENT_S + scenario.rollout_rate * ENTRY_S)
     for death in scenario.deaths:
         work += nodes**2 * DERIVE_S / 10 * (death.at_s <= second < death.at_s + 10)
-    for parted in scenario.partitions:
-        pairs = 2 * parted.share * (1 - parted.share) * nodes**2
+    for partition in scenario.partitions:
+        pairs = 2 * partition.share * (1 - partition.share) * nodes**2
         flood = pairs * links / nodes * CLAIMS_PER_PAIR * CLAIM_S
-        work += flood / 10 * (parted.at_s <= second < parted.at_s + 10)
-        work += flood / 5 * (0 <= second - parted.at_s - parted.for_s < 5)
+        work += flood / 10 * (partition.at_s <= second < partition.at_s + 10)
+        work += flood / 5 * (0 <= second - partition.at_s - partition.for_s < 5)
     return work
 
 
@@ -67,14 +68,14 @@ def _idle(scenario: Scenario) -> float:
 
 def _reduced(scenario: Scenario, second: int) -> float:
     messages = min(scenario.adds_per_s, BATCHES_PER_S) * _links(scenario)
-    if _rolls(scenario, second):
+    if _in_rollout(scenario, second):
         messages = BATCHES_PER_S * _links(scenario)
     deaths = sum(death.at_s <= second < death.at_s + 10 for death in scenario.deaths)
     messages += deaths * FLOODS_PER_DEATH * _links(scenario) / 10
     return (messages + scenario.nodes) * REDUCED_EVENT_S * (1 + scenario.nodes / REDUCED_NODES)
 
 
-def _rolls(scenario: Scenario, second: int) -> bool:
+def _in_rollout(scenario: Scenario, second: int) -> bool:
     return bool(scenario.rollout_rate) and 0 <= second + 0.5 - scenario.rollout_at_s < scenario.rollout_for_s
 
 

@@ -1,4 +1,4 @@
-"""Playing a scenario: with the product's replicas, or in a large cluster with the reduced model."""
+"""Starts a run of a scenario, with real replicas or, for a large cluster, with the reduced model."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 
 class Run(Protocol):
-    """A scenario that is being played."""
+    """A running scenario."""
 
     def steps(self) -> Iterator[float]:
-        """Play it: 0 when all is prepared, then after each step how many seconds of it are over. To be called once."""
+        """Run the scenario. Yield 0 after the setup, then the simulated seconds after each step. Call it only once."""
 
     def report(self) -> Report:
-        """What came of it so far."""
+        """Return the results so far."""
 
 
 def begin(scenario: Scenario) -> Run:
-    """A run of a scenario; nothing is done before its first step."""
+    """Create a run of a scenario. No work is done before its first step."""
     return FullRun(scenario) if scenario.full else ReducedRun(scenario)

@@ -1,7 +1,6 @@
-"""A report as a picture: three charts above each other over one axis of time, as SVG.
+"""Renders a report as an SVG image with three charts on one time axis.
 
-It is written by hand rather than with a plotting library: three charts of one kind are all there is to draw, and a
-library would be larger than all else that is installed with this package. Every browser shows SVG.
+The SVG is generated directly, because a plotting library would be larger than all other dependencies together.
 """
 
 from __future__ import annotations
@@ -28,8 +27,10 @@ COLOURS: Final = ("#0b62a4", "#c4501b", "#3b7d23")
 
 @dataclass(frozen=True, slots=True)
 class _Chart:
-    """A title and a value for each second, None where there is none. `decades`: each grid line is ten times the one
-    below, and the lowest is 1; otherwise they are equally far apart."""
+    """A title and a value for each second, or None where there is none.
+
+    With `decades` the scale is logarithmic and starts at 1. Otherwise it is linear.
+    """
 
     title: str
     values: Sequence[float | None]
@@ -42,20 +43,20 @@ class _Chart:
         return 10.0**TICKS * max(1.0, _round_up(highest / 10**TICKS)) if self.decades else _round_up(highest)
 
     def height(self, value: float) -> float:
-        """How high a value stands, from 0 to 1."""
+        """Return the height of a value in the chart, from 0 to 1."""
         if self.decades:
             return math.log10(max(1.0, value)) / math.log10(self.most)
         return value / self.most
 
     def grid(self) -> list[float]:
-        """The values that have a line."""
+        """Return the values that get a grid line."""
         if self.decades:
             return [10.0**power for power in range(math.floor(math.log10(self.most)) + 1)]
         return [self.most * tick / TICKS for tick in range(TICKS + 1)]
 
 
 def to_svg(report: Report) -> str:
-    """The picture, an SVG document."""
+    """Return the report's charts as an SVG document."""
     seconds = report.timeline
     charts = (
         _Chart(
@@ -98,17 +99,17 @@ def _draw(chart: _Chart, top: int, length_s: int, colour: str) -> Iterator[str]:
         yield f'<text x="{_x(at_s, length_s):.1f}" y="{bottom + 18}" text-anchor="middle">{at_s:,.10g}</text>'
     path: list[str] = []
     pen_down = False
-    for second, there in enumerate(chart.values):
-        if there is not None:
-            y = bottom - CHART_HEIGHT * chart.height(there)
+    for second, point in enumerate(chart.values):
+        if point is not None:
+            y = bottom - CHART_HEIGHT * chart.height(point)
             path.append(f"{'L' if pen_down else 'M'}{_x(second + 0.5, length_s):.1f} {y:.1f}")
             yield f'<circle cx="{_x(second + 0.5, length_s):.1f}" cy="{y:.1f}" r="1.5" fill="{colour}"/>'
-        pen_down = there is not None
+        pen_down = point is not None
     yield f'<path d="{"".join(path)}" fill="none" stroke="{colour}" stroke-width="1.5"/>'
 
 
 def _marks(report: Report, top: int, length_s: int, *, named: bool) -> Iterator[str]:
-    """Grey bands where something lasts, lines where something happens."""
+    """Draw a grey band for each event with a duration, and a line for each other event."""
     scenario = report.scenario
     spans = [("partition", event.at_s, event.for_s) for event in scenario.partitions]
     spans.extend(("pause", event.at_s, event.for_s) for event in scenario.pauses)
@@ -132,7 +133,7 @@ def _x(at_s: float, length_s: int) -> float:
 
 
 def _round_up(value: float) -> float:
-    """The next of 1, 2, 5, 10, 20, 50 ...; at least 1."""
+    """Round up to the next of 1, 2, 5, 10, 20, 50 and so on."""
     unit = 1.0
     while True:
         for step in (1, 2, 5):

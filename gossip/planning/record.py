@@ -1,4 +1,4 @@
-"""What is noted while a scenario is played, and the report that comes of it."""
+"""Collects the measurements of a running scenario, and summarizes them in a report."""
 
 from __future__ import annotations
 
@@ -16,16 +16,15 @@ if TYPE_CHECKING:
 
 WHEN: Final = ("quiet", "roll-out", "partition", "later")
 ECHO_S: Final = 1.0
-"""After a roll-out its last changes are on their way, and who has just published waits before it does so again."""
+"""Changes made this long after a rollout still count towards it, because nodes are still batching and forwarding."""
 
 WATCH_S: Final = 15.0
-"""A partition has healed when nobody is hidden any more; should that change within this time, it had not."""
+"""A partition counts as healed when no node is hidden. A node that is hidden again within this time resets that."""
 
 
 @dataclass(slots=True)
 class Fate:
-    """What became of the nodes of one `Death`: when they were first suspected, first hidden, and for each that is not
-    yet hidden everywhere an entry in `seen`."""
+    """The detection times for the nodes of one `Death`. `seen` has the nodes that are not hidden everywhere yet."""
 
     death: Death
     victims: list[str]
@@ -35,7 +34,7 @@ class Fate:
     seen: dict[str, None] = field(default_factory=dict)
 
     def look(self, hiding: dict[str, int], observers: int, now: float) -> None:
-        """Note by how many of the observers each of the victims is hidden now."""
+        """Update the detection times. `hiding` has the number of observers that now hide each failed node."""
         for name in list(self.seen):
             if hiding.get(name, 0):
                 self.hidden_first_at = min(self.hidden_first_at, now)
@@ -46,7 +45,7 @@ class Fate:
 
 @dataclass(slots=True)
 class Scar:
-    """What became of a partition."""
+    """The measurements for one partition."""
 
     partition: Partition
     healed_at: float = inf
@@ -55,7 +54,7 @@ class Scar:
 
 @dataclass(slots=True)
 class Moment:
-    """What was noted of one second."""
+    """The measurements for one second."""
 
     bytes_in: float
     bytes_in_max: float
@@ -65,7 +64,7 @@ class Moment:
 
 
 class Record:
-    """The notes. Times are seconds since the scenario began."""
+    """The measurements of one run. Times are seconds since the start of the scenario."""
 
     def __init__(self, scenario: Scenario, model: str) -> None:
         self.scenario = scenario
@@ -79,23 +78,25 @@ class Record:
         self._accusations_before = 0
 
     def accused(self) -> None:
-        """A node that ran was accused."""
+        """Count a false suspicion of a running node."""
         self._accusations += 1
 
     def hidden(self, within: int, pairs: int) -> None:
-        """So many pairs of running nodes are hidden from each other that nothing parts now; those `within` are on one
-        side of the partition, or were until it healed."""
+        """Record the number of `pairs` of running nodes in which one hides the other although they are connected.
+
+        `within` counts the pairs on the same side of the current or last partition.
+        """
         self._hidden_pairs = max(self._hidden_pairs, pairs)
-        for scar in self.scars[-1:]:
-            over_s = self.elapsed_s - scar.partition.at_s - scar.partition.for_s
-            if over_s > WATCH_S and scar.healed_at < inf:
+        for outcome in self.scars[-1:]:
+            over_s = self.elapsed_s - outcome.partition.at_s - outcome.partition.for_s
+            if over_s > WATCH_S and outcome.healed_at < inf:
                 return
-            scar.hidden_within_max = max(scar.hidden_within_max, within)
+            outcome.hidden_within_max = max(outcome.hidden_within_max, within)
             if over_s >= 0:
-                scar.healed_at = inf if pairs else min(scar.healed_at, self.elapsed_s)
+                outcome.healed_at = inf if pairs else min(outcome.healed_at, self.elapsed_s)
 
     def second(self, bytes_in: Sequence[int], messages_in: int) -> None:
-        """A second is over, in which each node got so many bytes."""
+        """Finish a second, given the bytes that each node received and the total number of messages."""
         moment = Moment(sum(bytes_in) / len(bytes_in), max(bytes_in), messages_in / len(bytes_in))
         moment.hidden_pairs, self._hidden_pairs = self._hidden_pairs, 0
         moment.accusations = self._accusations - self._accusations_before
@@ -103,8 +104,9 @@ class Record:
         self.seconds.append(moment)
 
     def report(self, changes: Sequence[Change], missing: Iterable[Change]) -> Report:
-        """Sum up. `changes` were tracked; each of `missing` has not arrived at one node, once for each. The times of
-        both are seconds since the scenario began."""
+        """Build the report from the tracked `changes`. `missing` has a change once for each node that it did
+        not reach.
+        """
         by_when: dict[str, list[Change]] = {when: [] for when in WHEN}
         lacking = dict.fromkeys(WHEN, 0)
         by_second: dict[int, list[float]] = {}
@@ -139,7 +141,9 @@ class Record:
 
     def _when(self, change: Change) -> str:
         scenario = self.scenario
-        if any(parted.at_s <= change.made_at < parted.at_s + parted.for_s for parted in scenario.partitions):
+        if any(
+            partition.at_s <= change.made_at < partition.at_s + partition.for_s for partition in scenario.partitions
+        ):
             return "partition"
         if self._rolling(change.made_at, ECHO_S):
             return "roll-out"
@@ -169,18 +173,18 @@ def _propagation(when: str, changes: Sequence[Change], missing: int) -> Propagat
     return Propagation(when, len(changes), quantile(values, 0.5), quantile(values, 0.99), most, missing)
 
 
-def _detection(fate: Fate) -> Detection:
-    at_s = fate.death.at_s
-    what = "power loss" if fate.death.silently else "crash"
-    everywhere_at = inf if fate.seen else fate.hidden_everywhere_at
-    after = [_after(at_s, at) for at in (fate.suspected_at, fate.hidden_first_at, everywhere_at)]
-    return Detection(what, at_s, len(fate.victims), *after)
+def _detection(outcome: Fate) -> Detection:
+    at_s = outcome.death.at_s
+    what = "power loss" if outcome.death.silently else "crash"
+    everywhere_at = inf if outcome.seen else outcome.hidden_everywhere_at
+    after = [_after(at_s, at) for at in (outcome.suspected_at, outcome.hidden_first_at, everywhere_at)]
+    return Detection(what, at_s, len(outcome.victims), *after)
 
 
-def _healing(scar: Scar) -> Healing:
-    partition = scar.partition
-    healed_s = _after(partition.at_s + partition.for_s, scar.healed_at)
-    return Healing(partition.at_s, partition.for_s, healed_s, scar.hidden_within_max)
+def _healing(outcome: Scar) -> Healing:
+    partition = outcome.partition
+    healed_s = _after(partition.at_s + partition.for_s, outcome.healed_at)
+    return Healing(partition.at_s, partition.for_s, healed_s, outcome.hidden_within_max)
 
 
 def _after(since: float, at: float) -> float | None:

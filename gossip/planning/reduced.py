@@ -1,16 +1,16 @@
-"""A model of large clusters, which keeps of each node only what decides how changes spread.
+"""A simplified model for large clusters, which keeps only the state that determines how updates spread.
 
-A node is its neighbours on the rings of `gossip.state.overlay`, the set of changes that it knows, and when it may
-publish next. A change is an addition, or a claim about a member that died; sets of changes are the bits of an integer,
-so that a batch of thousands costs as much as one. Publishing, coalescing and forwarding go as in
-`gossip.protocol.dissemination`, the comparisons as in `gossip.protocol.anti_entropy`, suspicion and visibility
-(`gossip.planning.reduced_deaths`) as in `gossip.protocol.failure_detector` and `gossip.state.membership`; intervals are
-those of `gossip.config`, and the bytes of messages come of the product's codec.
+A node consists of its neighbours (`gossip.state.overlay`), the set of updates that it knows, and the time of its next
+publication. An update is an added key or a claim about a failed member. A set of updates is a bit mask, so a batch of
+thousands costs as much as one.
 
-What it leaves out: pauses, stalls and partitions; random probes, and all other messages about members; removals; gaps
-on a connection, which the product repairs at once (here a loss is made good by another neighbour, or by the next
-comparison); what is held at the beginning. Heartbeats and comparisons of equal states are added to the traffic without
-being played.
+Batching and forwarding follow `gossip.protocol.dissemination`, and repair follows `gossip.protocol.anti_entropy`.
+`gossip.planning.reduced_deaths` models failure detection. Intervals come from `gossip.config`, and message sizes from
+the real codec.
+
+The model omits pauses, stalls, partitions, random probes, other membership messages, removals and the initial keys. It
+also omits the immediate repair of a gap on a connection, so another neighbour or the next anti-entropy round repairs a
+loss. Heartbeats and rounds between equal states are counted as traffic without being simulated.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ STEPS_PER_SECOND: Final = 8
 TRACKED_MAX: Final = 200
 LAST_ADD_S: Final = 2.0
 ROUND_TRIPS_S: Final = 2.0
-"""A comparison takes two round trips, four latencies, before what is missing arrives; here as one of this many."""
+"""The number of round trips in an anti-entropy round before the missing updates arrive."""
 
 
 class ReducedRun:
-    """One scenario, from its beginning to its end or to when nobody asks for the next step."""
+    """One run of a scenario. It advances only while `steps` is iterated."""
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self._record = Record(scenario, "reduced")
-        self._dice = random.Random(f"{scenario.seed} scenario")  # noqa: S311 - reproducible by intention
+        self._rng = random.Random(f"{scenario.seed} scenario")  # noqa: S311 - reproducible by intention
         self._config = Config("node")
         self._sizes = Sizes(scenario.names[-1], scenario.zone(0))
         self._zones = [scenario.zone(number) for number in range(scenario.nodes)]
@@ -58,7 +58,7 @@ class ReducedRun:
         self._pending = [0] * scenario.nodes
         self._flush_at = [0.0] * scenario.nodes
         self._due = bytearray(scenario.nodes)
-        """Whether a node will publish at `_flush_at`."""
+        """For each node, whether a publication is scheduled at `_flush_at`."""
         self._bytes_in = [0] * scenario.nodes
         self._messages_in = 0
         self._changes: list[Change] = []
@@ -68,7 +68,7 @@ class ReducedRun:
         self._heap: list[tuple[float, int, int, int, int, Callable[[], None] | None]] = []
         self._tie = 0
         self.now = 0.0
-        self._deaths = Deaths(scenario, self._config, self._record, self._dice, self)
+        self._deaths = Deaths(scenario, self._config, self._record, self._rng, self)
         self.alive = self._deaths.alive
 
     def steps(self) -> Iterator[float]:
@@ -78,7 +78,7 @@ class ReducedRun:
         self._schedule()
         yield 0.0
         for step in range(1, math.ceil(self._scenario.end_s / STEP_S) + 1):
-            self._play(step * STEP_S)
+            self._run_until(step * STEP_S)
             self._record.elapsed_s = self.now
             self._deaths.look()
             if step % STEPS_PER_SECOND == 0:
@@ -98,27 +98,27 @@ class ReducedRun:
         ]
         return self._record.report(self._changes, missing)
 
-    # What happens.
+    # The scenario's events.
 
     def at(self, time_s: float, happen: Callable[[], None]) -> None:
-        """Let something happen at a time to come."""
+        """Schedule a callback at a simulated time."""
         self._tie += 1
         heappush(self._heap, (time_s, self._tie, 0, 0, 0, happen))
 
     def claim(self, node: int, bit: int) -> None:
-        """A node says something of a member, for which `new_claim` gave that bit."""
+        """Publish a claim from a node. `bit` comes from `new_claim`."""
         if not self._known[node] & bit:
             self._known[node] |= bit
-            self._pass_on(node, bit)
+            self._forward(node, bit)
 
     def new_claim(self) -> int:
-        """A bit for a claim."""
+        """Allocate the bit for a new claim."""
         bit = self._new_bit()
         self._claim_bits |= bit
         return bit
 
     def neighbours(self, node: int) -> list[int]:
-        """Those that listen to a node, and to which it listens."""
+        """Return a node's neighbours."""
         return self._neighbours[node]
 
     def _schedule(self) -> None:
@@ -132,14 +132,14 @@ class ReducedRun:
         for number, at_s in enumerate(rollout):
             self.at(at_s, partial(self._add, tracked=number % every == 0))
         for node in range(scenario.nodes):
-            self.at(self._config.sync_s * self._dice.random(), partial(self._compare, node))
+            self.at(self._config.sync_s * self._rng.random(), partial(self._compare, node))
         self._deaths.schedule()
 
     def _moments(self, per_s: float, at_s: float, until_s: float) -> Iterator[float]:
-        while per_s and (at_s := at_s + self._dice.expovariate(per_s)) < until_s:
+        while per_s and (at_s := at_s + self._rng.expovariate(per_s)) < until_s:
             yield at_s
 
-    def _play(self, until_s: float) -> None:
+    def _run_until(self, until_s: float) -> None:
         heap = self._heap
         while heap and heap[0][0] <= until_s:
             self.now, _, node, bits, size, happen = heappop(heap)
@@ -150,7 +150,7 @@ class ReducedRun:
         self.now = until_s
 
     def _add(self, *, tracked: bool) -> None:
-        node = self._dice.randrange(self._scenario.nodes)
+        node = self._rng.randrange(self._scenario.nodes)
         if not self.alive[node]:
             return
         bit = self._new_bit()
@@ -159,7 +159,7 @@ class ReducedRun:
             self._changes.append(change)
             self._tracked_bits |= bit
         self._known[node] |= bit
-        self._pass_on(node, bit)
+        self._forward(node, bit)
 
     def _new_bit(self) -> int:
         self._bits += 1
@@ -188,9 +188,9 @@ class ReducedRun:
                 claims ^= bit
                 if self._deaths.hear(node, bit):
                     news |= bit
-        self._pass_on(node, news)
+        self._forward(node, news)
 
-    def _pass_on(self, node: int, bits: int) -> None:
+    def _forward(self, node: int, bits: int) -> None:
         if not bits:
             return
         self._pending[node] |= bits
@@ -212,23 +212,23 @@ class ReducedRun:
             self._send(node, other, bits, size)
 
     def _send(self, node: int, to: int, bits: int, size: int, round_trips: float = 0.5) -> None:
-        if self._scenario.loss and self._dice.random() < self._scenario.loss:
+        if self._scenario.loss and self._rng.random() < self._scenario.loss:
             return
         near = self._zones[node] == self._zones[to]
         latency_s = self._scenario.latency_s if near else self._scenario.latency_between_s
         self._tie += 1
-        at_s = self.now + self._dice.uniform(*latency_s) * 2 * round_trips
+        at_s = self.now + self._rng.uniform(*latency_s) * 2 * round_trips
         heappush(self._heap, (at_s, self._tie, to, bits, size, None))
 
-    # Repair, and what is not played.
+    # Anti-entropy and heartbeats.
 
     def _compare(self, node: int) -> None:
-        """A node compares its state with a neighbour or with any other, and gets what it lacks."""
+        """Run an anti-entropy round between a node and a neighbour or a random node."""
         if not self.alive[node]:
             return
-        self.at(self.now + self._config.sync_s * self._dice.uniform(0.8, 1.2), partial(self._compare, node))
-        near = self._dice.random() < 0.5
-        other = self._dice.choice(self._neighbours[node]) if near else self._dice.randrange(self._scenario.nodes)
+        self.at(self.now + self._config.sync_s * self._rng.uniform(0.8, 1.2), partial(self._compare, node))
+        near = self._rng.random() < 0.5
+        other = self._rng.choice(self._neighbours[node]) if near else self._rng.randrange(self._scenario.nodes)
         if other == node or not self.alive[other]:
             return
         self._bytes_in[other] += self._sizes.compare
@@ -245,7 +245,7 @@ class ReducedRun:
             self._send(other, node, lacking, self._sizes.news(lacking.bit_count(), 0), ROUND_TRIPS_S)
 
     def _beat(self) -> None:
-        """Count a second's heartbeats."""
+        """Add one second of heartbeats to the traffic."""
         per_s = 1 / self._config.heartbeat_s
         for node, others in enumerate(self._neighbours):
             if self.alive[node]:

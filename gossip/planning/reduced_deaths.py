@@ -1,9 +1,9 @@
-"""Deaths in the reduced model: neighbours miss a member, suspect it, and in the end all hide it.
+"""Failure detection in the reduced model, following `gossip.protocol.failure_detector` and `gossip.state.membership`.
 
-As in `gossip.protocol.failure_detector` and `gossip.state.membership`: the neighbours of a crashed member notice that
-its connection broke, those of one that lost power that it is silent, and after two probes that nobody answers they
-accuse it. Who hears that waits, the less the more accuse; then the member is DOWN, which hides it there at once, and
-elsewhere after a while in which it might deny it.
+The neighbours of a crashed member see its connection break, and those of a member that lost power miss its heartbeats.
+After a direct and an indirect probe they suspect it. Each node that learns of the suspicion starts a timeout, which
+confirmations shorten. A node whose timeout expires declares the member DOWN and hides it at once. Nodes that learn of
+that by gossip hide it after a grace period.
 """
 
 from __future__ import annotations
@@ -30,26 +30,26 @@ if TYPE_CHECKING:
 
 
 class Flood(Protocol):
-    """How claims spread, and time passes."""
+    """The part of the reduced model that spreads claims and keeps the time."""
 
     now: float
 
     def at(self, time_s: float, happen: Callable[[], None]) -> None:
-        """Let something happen at a time to come."""
+        """Schedule a callback at a simulated time."""
 
     def claim(self, node: int, bit: int) -> None:
-        """A node says something."""
+        """Publish a claim from a node."""
 
     def new_claim(self) -> int:
-        """A bit for a claim."""
+        """Allocate the bit for a new claim."""
 
     def neighbours(self, node: int) -> list[int]:
-        """Those that listen to a node."""
+        """Return a node's neighbours."""
 
 
 @dataclass(slots=True)
-class _Doubt:
-    """What one node knows of one dead member: since when it is suspected, by how many, and whether it is DOWN here."""
+class _Suspicion:
+    """One node's suspicion of one failed member, and whether that node has it as DOWN."""
 
     started: float
     confirmed: float = inf
@@ -60,17 +60,17 @@ class _Doubt:
 
 @dataclass(slots=True)
 class _Victim:
-    """A dead member; `down_bit` is the claim that it is DOWN, `hidden` how many nodes hide it."""
+    """A failed member. `down_bit` is the claim that it is DOWN, and `hidden` counts the nodes that hide it."""
 
     name: str
-    fate: Fate
+    outcome: Fate
     down_bit: int = 0
     hidden: int = 0
-    doubts: dict[int, _Doubt] = field(default_factory=dict)
+    suspicions: dict[int, _Suspicion] = field(default_factory=dict)
 
 
 class Deaths:
-    """Who is dead, and who knows it."""
+    """Tracks the failed nodes, and what each other node knows about them."""
 
     def __init__(self, scenario: Scenario, config: Config, record: Record, dice: random.Random, flood: Flood) -> None:
         self.alive = bytearray(b"\x01" * scenario.nodes)
@@ -81,48 +81,48 @@ class Deaths:
         self._dice = dice
         self._flood = flood
         self._victims: list[_Victim] = []
-        self._meaning: dict[int, tuple[_Victim, bool]] = {}
-        """Of each claim's bit: of whom it is, and whether it says DOWN."""
+        self._claims: dict[int, tuple[_Victim, bool]] = {}
+        """For each claim's bit, the member that it is about, and whether it says DOWN."""
 
     def schedule(self) -> None:
-        """Have the nodes die when they are to."""
+        """Schedule the scenario's failures."""
         for death in self._scenario.deaths:
             self._flood.at(death.at_s, partial(self._die, death))
 
     def hear(self, node: int, bit: int) -> bool:
-        """A node hears a claim that it had not heard; whether it passes it on."""
-        victim, down = self._meaning[bit]
-        doubt = victim.doubts.setdefault(node, _Doubt(self._flood.now))
-        if doubt.down:
+        """Handle a claim that is new to a node. Return whether the node forwards it."""
+        victim, down = self._claims[bit]
+        suspicion = victim.suspicions.setdefault(node, _Suspicion(self._flood.now))
+        if suspicion.down:
             return False
         if down:
-            self._condemn(node, victim, doubt, certain_at=min(doubt.expires, self._flood.now + GRACE_S))
+            self._declare_down(node, victim, suspicion, certain_at=min(suspicion.expires, self._flood.now + GRACE_S))
             return True
-        if doubt.accusers > CONFIRMATIONS:
+        if suspicion.accusers > CONFIRMATIONS:
             return False
-        doubt.accusers += 1
-        if doubt.accusers > 1:
-            doubt.confirmed = min(doubt.confirmed, self._flood.now)
-        doubt.expires = self._expiry(doubt)
-        self._flood.at(max(doubt.expires, self._flood.now), partial(self._expire, node, victim, doubt.expires))
+        suspicion.accusers += 1
+        if suspicion.accusers > 1:
+            suspicion.confirmed = min(suspicion.confirmed, self._flood.now)
+        suspicion.expires = self._expiry(suspicion)
+        self._flood.at(max(suspicion.expires, self._flood.now), partial(self._expire, node, victim, suspicion.expires))
         return True
 
     def look(self) -> None:
-        """Note who is hidden by whom."""
+        """Update the detection times of all failures."""
         hiding = {victim.name: victim.hidden for victim in self._victims}
-        for fate in self._record.fates:
-            fate.look(hiding, sum(self.alive), self._record.elapsed_s)
+        for outcome in self._record.fates:
+            outcome.look(hiding, sum(self.alive), self._record.elapsed_s)
 
     def _die(self, death: Death) -> None:
         living = [node for node, alive in enumerate(self.alive) if alive]
         dying = self._dice.sample(living, death.nodes)
         names = [self._names[node] for node in dying]
-        fate = Fate(death, names, seen=dict.fromkeys(names))
-        self._record.fates.append(fate)
+        outcome = Fate(death, names, seen=dict.fromkeys(names))
+        self._record.fates.append(outcome)
         for node in dying:
             self.alive[node] = False
         for node in dying:
-            victim = _Victim(self._names[node], fate)
+            victim = _Victim(self._names[node], outcome)
             self._victims.append(victim)
             heard_at = self._flood.now - self._dice.uniform(0, self._config.heartbeat_s)
             for observer in self._flood.neighbours(node):
@@ -130,37 +130,37 @@ class Deaths:
                 if death.silently:
                     noticed_at = heard_at + self._config.silence_s + self._dice.uniform(0, CHECK_S)
                 verdict_at = noticed_at + 2 * self._config.probe_timeout_s
-                self._flood.at(verdict_at, partial(self._accuse, observer, victim))
+                self._flood.at(verdict_at, partial(self._suspect, observer, victim))
 
-    def _accuse(self, node: int, victim: _Victim) -> None:
-        doubt = victim.doubts.get(node)
-        if not self.alive[node] or (doubt is not None and doubt.down):
+    def _suspect(self, node: int, victim: _Victim) -> None:
+        suspicion = victim.suspicions.get(node)
+        if not self.alive[node] or (suspicion is not None and suspicion.down):
             return
-        victim.fate.suspected_at = min(victim.fate.suspected_at, self._flood.now)
+        victim.outcome.suspected_at = min(victim.outcome.suspected_at, self._flood.now)
         bit = self._flood.new_claim()
-        self._meaning[bit] = (victim, False)
+        self._claims[bit] = (victim, False)
         if self.hear(node, bit):
             self._flood.claim(node, bit)
 
-    def _expiry(self, doubt: _Doubt) -> float:
+    def _expiry(self, suspicion: _Suspicion) -> float:
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
-        confirmed = min(doubt.accusers - 1, CONFIRMATIONS)
+        confirmed = min(suspicion.accusers - 1, CONFIRMATIONS)
         wait_s = most - (most - least) * math.log(confirmed + 1) / math.log(CONFIRMATIONS + 1)
-        return min((doubt.confirmed if confirmed else doubt.started) + wait_s, doubt.started + most)
+        return min((suspicion.confirmed if confirmed else suspicion.started) + wait_s, suspicion.started + most)
 
     def _expire(self, node: int, victim: _Victim, expires: float) -> None:
-        doubt = victim.doubts[node]
-        if not self.alive[node] or doubt.down or doubt.expires != expires:
+        suspicion = victim.suspicions[node]
+        if not self.alive[node] or suspicion.down or suspicion.expires != expires:
             return
         if not victim.down_bit:
             victim.down_bit = self._flood.new_claim()
-            self._meaning[victim.down_bit] = (victim, True)
-        self._condemn(node, victim, doubt, certain_at=self._flood.now)
+            self._claims[victim.down_bit] = (victim, True)
+        self._declare_down(node, victim, suspicion, certain_at=self._flood.now)
         self._flood.claim(node, victim.down_bit)
 
-    def _condemn(self, node: int, victim: _Victim, doubt: _Doubt, *, certain_at: float) -> None:
-        doubt.down = True
-        # Visibility is judged from time to time; who says so itself hides at once.
+    def _declare_down(self, node: int, victim: _Victim, suspicion: _Suspicion, *, certain_at: float) -> None:
+        suspicion.down = True
+        # A node that declares DOWN itself hides the member at once. Others do so at their next periodic check.
         wait_s = self._dice.uniform(0, REVISE_S) if certain_at > self._flood.now else 0.0
         self._flood.at(certain_at + wait_s, partial(self._hide, victim))
 

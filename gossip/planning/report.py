@@ -1,4 +1,4 @@
-"""What came of a scenario. All times are seconds of simulated time; bytes and messages are those that a node gets."""
+"""The results of a scenario. Times are simulated seconds, and traffic is what a node receives."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Propagation:
-    """How long changes took to each other node. `when` they were made is one of quiet (before anything happens),
-    roll-out, partition, later; `missing` counts the pairs of a change and a running node it had not reached at the end.
+    """The latency of changes to each other node.
+
+    `when` is the phase in which they were made: quiet (before the first event), roll-out, partition or later. `missing`
+    counts the pairs of a change and a running node that it had not reached by the end.
     """
 
     when: str
@@ -28,8 +30,7 @@ class Propagation:
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """What a node gets in a second: on average, and the busiest node in its busiest second. `when` is one of quiet,
-    roll-out, whole."""
+    """The traffic per node and second: the average, and the peak of any node. `when` is quiet, roll-out or whole."""
 
     when: str
     bytes_in: float
@@ -39,8 +40,10 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class Detection:
-    """How soon deaths were seen, in seconds after them; None: not until the end. The slowest of the nodes that died
-    counts, but for `suspected_s` and `hidden_first_s`, which are the first that anybody did."""
+    """The time from a failure to its detection, or None if it was not detected before the end.
+
+    `suspected_s` and `hidden_first_s` are for the first failed node and observer, `hidden_everywhere_s` for the last.
+    """
 
     what: str
     at_s: float
@@ -52,8 +55,11 @@ class Detection:
 
 @dataclass(frozen=True, slots=True)
 class Healing:
-    """What came of a partition: how long after its end everybody saw everybody (None: not until the end, or until the
-    next partition), and of how many pairs of nodes of one side one did not see the other, at worst."""
+    """The recovery from a partition.
+
+    `healed_s` is the time from its end until all nodes saw each other, or None if that did not happen before the next
+    partition or the end. `hidden_within_max` is the peak number of pairs on one side in which one node hid the other.
+    """
 
     at_s: float
     for_s: float
@@ -63,8 +69,11 @@ class Healing:
 
 @dataclass(frozen=True, slots=True)
 class Second:
-    """One second: bytes to a node on average, how long the changes made in it took, pairs of running nodes of which one
-    does not see the other although nothing parts them, and accusations of nodes that ran."""
+    """The figures for one second.
+
+    They are the average bytes per node, the latency of the changes made in it, the pairs of connected running nodes in
+    which one hides the other, and the false suspicions.
+    """
 
     at_s: int
     bytes_in: float
@@ -75,10 +84,10 @@ class Second:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The outcome. `complete` is false when it was ended early, after `simulated_s`.
+    """The results of a run. `complete` is false if it was stopped early, after `simulated_s`.
 
-    `accusations` and `false_downs` are of nodes that ran and were not cut off from who said so; nodes that were paused
-    for long are among them.
+    `accusations` and `false_downs` count suspicions and DOWN records of nodes that were running and connected to the
+    member that raised them. That includes nodes in a long pause.
     """
 
     scenario: Scenario
@@ -95,10 +104,10 @@ class Report:
     timeline: tuple[Second, ...]
 
     def as_dict(self) -> dict[str, Any]:
-        """All of it in types that JSON has."""
+        """Return the report as JSON-compatible values."""
         return asdict(self)
 
 
 def quantile(ordered: Sequence[float], part: float) -> float | None:
-    """The least value that `part` (0 to 1) of the values do not exceed; they are given in ascending order."""
+    """Return the smallest of the sorted values that a share `part` (0 to 1) of them does not exceed."""
     return ordered[max(0, math.ceil(part * len(ordered)) - 1)] if ordered else None

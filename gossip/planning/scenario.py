@@ -1,4 +1,4 @@
-"""What is to be played: a cluster, its network, and what happens to it. Checked when it is made."""
+"""The input of a simulation: a cluster, its network and its events, validated on construction."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 FULL_NODES_MAX: Final = 1000
-"""Up to so many nodes each is a replica of the product; it takes a gigabyte of memory, at 20 digests each."""
+"""The largest cluster that is simulated with real replicas. With 20 digests on each node it takes 1 GB of memory."""
 PAIRS_MAX: Final = 20_000_000
-"""Of what all replicas hold together: nodes x nodes x digests. About 40 bytes each."""
+"""The limit for nodes x nodes x digests, which is the number of pairs in all replicas. Each takes about 40 bytes."""
 DURATION_S_MAX: Final = 7200.0
 ADDS_MAX: Final = 50_000
 EVENTS_MAX: Final = 100
-"""Deaths, pauses and partitions together."""
+"""The limit for deaths, pauses and partitions together."""
 ZONES_MAX: Final = 100
 AFTERMATH_S: Final = 20.0
-"""Of a scenario whose duration is not given, after the last event: enough to find the dead and to heal."""
+"""The default time simulated after the last event. It is enough to detect failures and to heal a partition."""
 
 SHARING: Final = 20
-"""Each node's digests are drawn from a pool so many times as large: nodes hold much the same images."""
+"""Each node's digests are drawn from a pool this many times as large, so that nodes have images in common."""
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """Some nodes, drawn by lot, end at a time and do not return. `silently`: not even their connections break, as when
-    they lose power; otherwise their processes crash."""
+    """A permanent failure of randomly chosen nodes: a crash or, with `silently`, a power loss.
+
+    After a power loss, their connections do not break.
+    """
 
     at_s: float
     nodes: int
@@ -39,7 +41,7 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Some nodes, drawn by lot, do nothing for a while; then they go on."""
+    """A temporary pause of randomly chosen nodes."""
 
     at_s: float
     nodes: int
@@ -48,8 +50,10 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """For a while nothing passes between the first nodes, this share of all, and the others. Zones are blocks of
-    consecutive nodes, so with two zones a share of 0.5 parts them."""
+    """A temporary partition between the first `share` of the nodes and the rest.
+
+    Zones are blocks of consecutive nodes, so a share of 0.5 separates two zones.
+    """
 
     at_s: float
     for_s: float
@@ -58,44 +62,46 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One scenario. What cannot be played raises `ConfigError`, which tells what is allowed."""
+    """One scenario. An invalid one raises `ConfigError`, which says what is allowed."""
 
     nodes: int = 100
     zones: int = 1
     digests: int = 20
-    """That each node holds at the beginning."""
+    """The number of digests that each node holds at the start."""
 
     adds_per_s: float = 1.0
-    """Digests added all the time, in the whole cluster and evenly; each at a node drawn by lot."""
+    """The steady rate at which digests are added in the whole cluster, each on a random node."""
 
     rollout_at_s: float = 10.0
     rollout_for_s: float = 5.0
     rollout_adds_per_s: float | None = None
-    """A roll-out: nodes get the parts of one new image, so many in the whole cluster each second. By default 0.4 for
-    each node, which is an image of twelve parts within 30 seconds."""
+    """The rate at which nodes add the layers of one new image during the rollout, in the whole cluster. The default is
+    0.4 for each node, which is an image of twelve layers in 30 seconds.
+    """
 
     loss: float = 0.0
     """The probability that a message is lost."""
 
     latency_s: tuple[float, float] = (0.0003, 0.0015)
     latency_between_s: tuple[float, float] = (0.0005, 0.003)
-    """Of a message, within a zone and between zones: from, to, evenly spread."""
+    """The uniform range of a message's latency, within a zone and between zones."""
 
     deaths: tuple[Death, ...] = ()
     pauses: tuple[Pause, ...] = ()
     partitions: tuple[Partition, ...] = ()
     stalls_per_hour: float = 0.0
-    """Of each node, at any time: the event loop stands still, half of the times for less than 0.3 s, one in a hundred
-    for more than 1.9 s (log-normal, sigma 0.8)."""
+    """The rate of random stalls of each node's event loop. Their length is log-normal with sigma 0.8: half are shorter
+    than 0.3 s, and one in a hundred is longer than 1.9 s.
+    """
 
     duration_s: float | None = None
-    """By default until some time after the last event."""
+    """The default is `AFTERMATH_S` beyond the end of the last event."""
 
     seed: int = 1
     end_s: float = field(init=False)
-    """When it ends."""
+    """The effective duration."""
     rollout_rate: float = field(init=False)
-    """Digests a second in the roll-out."""
+    """The effective rate of the rollout, in digests per second."""
 
     def __post_init__(self) -> None:
         rate = 0.4 * self.nodes if self.rollout_adds_per_s is None else self.rollout_adds_per_s
@@ -118,17 +124,17 @@ class Scenario:
 
     @property
     def full(self) -> bool:
-        """Whether each node is a replica of the product."""
+        """Whether each node is simulated by a real replica."""
         return self.nodes <= FULL_NODES_MAX
 
     @property
     def events(self) -> tuple[Death | Pause | Partition, ...]:
-        """What happens to nodes, but for stalls."""
+        """The deaths, pauses and partitions."""
         return (*self.deaths, *self.pauses, *self.partitions)
 
     @property
     def disturbed_at_s(self) -> float:
-        """Until when nothing happens but what happens all the time."""
+        """The time of the first event or of the rollout, which ends the quiet phase."""
         return min([*(event.at_s for event in self.events), self.rollout_at_s if self.rollout_rate else self.end_s])
 
     @property
@@ -137,11 +143,11 @@ class Scenario:
         return [f"node{number:05}" for number in range(self.nodes)]
 
     def zone(self, node: int) -> str:
-        """The zone of a node."""
+        """Return the zone of the node with this number."""
         return f"zone{node * self.zones // self.nodes}"
 
     def quiet_adds(self, until_s: float) -> Iterator[float]:
-        """When the digests are added that are added all the time."""
+        """Yield the times of the steady additions."""
         number = 1
         while self.adds_per_s and (at_s := (number - 0.5) / self.adds_per_s) < until_s:
             yield at_s
@@ -177,15 +183,15 @@ class Scenario:
         if any(death.nodes < 1 for death in self.deaths):
             raise ConfigError("nodes that die", 0, "at least 1")
         healed_at = 0.0
-        for parted in sorted(self.partitions, key=lambda parted: parted.at_s):
-            if not 1 <= round(parted.share * self.nodes) < self.nodes:
+        for partition in sorted(self.partitions, key=lambda partition: partition.at_s):
+            if not 1 <= round(partition.share * self.nodes) < self.nodes:
                 raise ConfigError(
-                    "share of a partition", f"{parted.share:g}", "between 0 and 1, with a node on each side"
+                    "share of a partition", f"{partition.share:g}", "between 0 and 1, with a node on each side"
                 )
-            _check("length of a partition", parted.for_s, 0.01, DURATION_S_MAX)
-            if parted.at_s < healed_at:
-                raise ConfigError("a partition", f"at {parted.at_s:g} s", "after the one before has healed")
-            healed_at = parted.at_s + parted.for_s
+            _check("length of a partition", partition.for_s, 0.01, DURATION_S_MAX)
+            if partition.at_s < healed_at:
+                raise ConfigError("a partition", f"at {partition.at_s:g} s", "after the one before has healed")
+            healed_at = partition.at_s + partition.for_s
         if not self.full and (self.pauses or self.partitions or self.stalls_per_hour):
             allowed = f"left out above {FULL_NODES_MAX} nodes: the reduced model does not have them"
             raise ConfigError("a pause, a stall or a partition", "given", allowed)

@@ -1,4 +1,4 @@
-"""How large messages are: found by encoding an example of each with the product's codec."""
+"""Measures message sizes for the reduced model, by encoding an example of each message."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SEQUENCE = 10_000
 
 
 class Sizes:
-    """Bytes of the messages of a cluster whose nodes have names like that one, in such a zone."""
+    """The message sizes in bytes for a cluster whose names and zones are as long as `name` and `zone`."""
 
     def __init__(self, name: str, zone: str) -> None:
         self._sender = Sender(name, EPOCH, SEQUENCE)
@@ -48,12 +48,12 @@ class Sizes:
         self._version = self._of(Versions((), (version,))) - self._versions
 
     def news(self, additions: int, claims: int) -> int:
-        """What is published at a time."""
+        """Return the size of a publication with these numbers of additions and claims."""
         size = self._deltas + additions * self._delta if additions else 0
         return size + (self._members + claims * self._claim if claims else 0)
 
     def versions(self, members: float, buckets: float) -> int:
-        """Where somebody stands with so many members, in so many buckets."""
+        """Return the size of a `Versions` message with these numbers of members and buckets."""
         return round(self._versions + members * (self._version + 1) + 4 * buckets)
 
     def _of(self, message: Message) -> int:

@@ -1,4 +1,4 @@
-"""A report as text, for people."""
+"""Renders a report as text tables."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NEVER = "not yet"
 
 
 def to_text(report: Report) -> str:
-    """Some tables of at most 100 columns."""
+    """Return the report as tables of at most 100 columns."""
     return "\n".join(_lines(report)) + "\n"
 
 
@@ -63,7 +63,7 @@ def _lines(report: Report) -> Iterator[str]:
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """A table whose first column is words and whose others are figures; nothing without rows."""
+    """Yield a table with a left-aligned first column and right-aligned figures, or nothing if there are no rows."""
     if not rows:
         return
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]

@@ -1,1 +1,3 @@
-"""The replica and its parts: what is sent to whom, and when. Without I/O: time and chance are arguments."""
+"""The protocol: decides which messages to send, and when. It does no I/O, and takes time and randomness as
+arguments.
+"""

@@ -1,13 +1,15 @@
-"""Comparing the whole state of two replicas (anti-entropy): hashes first, then numbers, then what one lacks.
+"""Finds the differences between two replicas for anti-entropy, with a two-level hash tree.
 
-Each live member has one hash, over its name, its record's rank, and the version that is held of its set. The exclusive
-or of those in a bucket is the bucket's hash, that of all is the fingerprint. So a fingerprint costs what changed since
-the last one, and two replicas that differ in a few members find them by 16 bytes, 2 KB, and some 60 bytes for each
-member in a bucket that differs. Members that are gone have no hash, and no content is compared of them: replicas
-forget them at different times. Who holds one for live is told by who knows better.
+Each live member has a hash of its name, its incarnation and status, and the version of its set. A bucket's hash is the
+XOR of its members' hashes, and the fingerprint is the XOR of all buckets. Updating them costs time only for the members
+that changed. Two replicas find their differences with a fingerprint of 16 bytes, 2 KB of bucket hashes, and about 60
+bytes for each member in a bucket that differs.
 
-Where many differ, as after a partition, some buckets are compared and then others, so that no step takes longer than
-some milliseconds.
+Members that are DOWN or LEFT have no hash and their sets are not compared, because replicas forget them at different
+times. A replica that still lists such a member as live is sent the newer record.
+
+If many buckets differ, as after a partition, each round compares only some of them. No step takes more than a few
+milliseconds.
 """
 
 from __future__ import annotations
@@ -33,40 +35,40 @@ if TYPE_CHECKING:
 _BUCKET_MASK: Final = 2 ** (8 * BUCKET_BYTES) - 1
 TOLD_MAX: Final = 512
 ANSWERED_MAX: Final = 1024
-"""About so many members one tells of in `Versions`, and one looks at to answer them: 2 to 3 ms of work either way."""
+"""Roughly the most members listed in one `Versions`, and the most examined to answer it. Each takes 2 to 3 ms."""
 TOUCHED_MAX: Final = 256
-"""So many hashes are made anew at a time: about 1 ms of work."""
+"""The most member hashes recomputed at once, which takes about 1 ms."""
 ANSWER_BYTES_MAX: Final = 64 * 1024
 ANSWER_ELEMENTS_MAX: Final = 2048
 ANSWER_NUMBERS_MAX: Final = 8192
-"""What a `Pull` is answered with at once; what is more, or of a larger set, goes in parts."""
+"""The limits for answering a `Pull` in one message. A larger response, or one from a larger set, is sent in parts."""
 
 
 class StateHash:
-    """The hashes of one replica's state, made up to date when they are asked for.
+    """The hash tree of one replica, updated lazily.
 
-    `touch` must be called when a member's record or the version held of its set changes.
+    Call `touch` whenever a member's record or the version of its set changes.
     """
 
     def __init__(self, membership: Membership, held: ORSet) -> None:
         self._membership = membership
-        self._held = held
+        self._sets = held
         self._touched: dict[str, None] = {membership.me.name: None}
         self._hashes: dict[str, int] = {}
         self._buckets = [0] * BUCKETS
         self._sizes = [0] * BUCKETS
         self._names: list[dict[str, int]] = [{} for _ in range(BUCKETS)]
-        """Those on record in each bucket, the gone among them, numbered as they became known."""
+        """The names in each bucket, including DOWN and LEFT members, numbered in the order in which they were added."""
         self._numbers = count()
 
     def touch(self, name: str) -> None:
-        """Something changed about this member."""
+        """Mark a member's hash as outdated."""
         self._touched[name] = None
         if len(self._touched) >= TOUCHED_MAX:
             self._update()
 
     def fingerprint(self) -> bytes:
-        """One hash of everything."""
+        """Return the hash of the whole state."""
         self._update()
         value = 0
         for bucket in self._buckets:
@@ -74,27 +76,26 @@ class StateHash:
         return value.to_bytes(FINGERPRINT_BYTES)
 
     def buckets(self) -> tuple[int, ...]:
-        """A hash of each bucket."""
+        """Return the hash of each bucket."""
         self._update()
         return tuple(bucket & _BUCKET_MASK for bucket in self._buckets)
 
     def portion(self, buckets: Sequence[int], most: int) -> tuple[int, ...]:
-        """The first of some buckets, one at least: those that have about so many live members together."""
+        """Return a prefix of `buckets` that has about `most` live members, and at least one bucket."""
         self._update()
         members = accumulate(self._sizes[bucket] for bucket in buckets)
         return tuple(bucket for bucket, before in zip(buckets, chain((0,), members), strict=False) if before < most)
 
     def members(self, buckets: Iterable[int]) -> list[Member]:
-        """The records in some buckets, those of the gone among them, in the order in which they became known; each
-        once, if a bucket is named twice."""
+        """Return the records in these buckets, including DOWN and LEFT members, each once and oldest first."""
         self._update()
         known, me = self._membership.others, self._membership.me
         numbered = {name: number for bucket in dict.fromkeys(buckets) for name, number in self._names[bucket].items()}
         return [me if name == me.name else known[name].member for name in sorted(numbered, key=numbered.__getitem__)]
 
     def check(self) -> None:
-        """Assert that the hashes are those of the state."""
-        fresh = StateHash(self._membership, self._held)
+        """Assert that the hashes match the state."""
+        fresh = StateHash(self._membership, self._sets)
         for name in self._membership.others:
             fresh.touch(name)
         assert fresh.fingerprint() == self.fingerprint()
@@ -122,7 +123,7 @@ class StateHash:
             member = self._membership.others[name].member
         else:
             return 0
-        epoch, version = self._held.at(name)
+        epoch, version = self._sets.at(name)
         numbers = (*_numbers(member.epoch), member.refutation, int(member.status), *_numbers(epoch), version)
         text = f"{name}{numbers}".encode()
         return int.from_bytes(hashlib.blake2b(text, digest_size=FINGERPRINT_BYTES, person=b"gossip/state").digest())
@@ -130,12 +131,12 @@ class StateHash:
 
 @lru_cache(maxsize=NAMES_KEPT)
 def bucket_of(name: str) -> int:
-    """The bucket of a member."""
+    """Return the bucket of a member's name."""
     return zlib.crc32(name.encode()) % BUCKETS
 
 
 def versions(membership: Membership, held: ORSet, members: Iterable[Member], now: float) -> list[Version]:
-    """Where this replica stands with some members."""
+    """Return this replica's record rank and set version for each of these members that it still gossips about."""
     return [
         Version(member.name, *held.at(member.name), member.life, member.status)
         for member in members
@@ -152,8 +153,11 @@ def difference(
     accuser: Callable[[Member], str],
     now: float,
 ) -> tuple[list[Claim], list[Standing], bool]:
-    """Of all `members` in some buckets, and what another replica tells of those in them: the records that it lacks;
-    where it stands with the owners of whose content it lacks some; and whether it has anything that this one lacks."""
+    """Compare this replica's `members` with another replica's versions for the same buckets.
+
+    Return the records that the other replica lacks, its version of each set in which it is behind, and whether this
+    replica is behind in anything.
+    """
     claims: list[Claim] = []
     have: list[Standing] = []
     behind = False
@@ -181,7 +185,7 @@ def difference(
 
 
 def small_answer(held: ORSet, have: Iterable[Standing]) -> Deltas | None:
-    """What one who stands there misses of these owners, if it is little enough for one message."""
+    """Return the deltas that a replica at these versions lacks, or None if they are too large for one message."""
     deltas: list[Delta] = []
     size = 0
     for owner, epoch, after in {entry[0]: entry for entry in have}.values():

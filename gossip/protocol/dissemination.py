@@ -1,13 +1,14 @@
-"""What this replica passes on at its next publication: records first, then heads, then content.
+"""Collects the updates for this replica's next publication: member records first, then heads, then deltas.
 
-Of an owner's content it passes on what changed here, from the version it had to the one it has: whatever way that
-came, in how many messages, and how often. So nothing goes around in circles, and what arrives twice says nothing new.
+For each owner, a replica publishes one delta from the version it had to the version it has, however those changes
+arrived. A duplicate changes nothing and is not forwarded, so updates never circulate.
 
-Content above `PUBLISHED_BYTES_MAX` is only announced, by a head; who lacks it pulls it, once, at a moment of its own.
-The same goes for a new epoch: whoever holds the same keys from the epoch before enters it by its head alone.
+A delta above `PUBLISHED_BYTES_MAX` is only announced by a head, and each replica that lacks it pulls it once. A new
+epoch is announced in the same way, because a replica with the same keys from the previous epoch needs only the head.
 
-Where all members are neighbours, each hears an owner itself, and nobody passes that on: else eight members say
-everything eight times. Whose connection to the owner is broken gets it by comparison (`gossip.protocol.anti_entropy`).
+In a full mesh every member subscribes to the owner, so the owner's deltas are not forwarded. Otherwise eight members
+would send everything eight times. A member that is disconnected from the owner catches up through
+`gossip.protocol.anti_entropy`.
 """
 
 from __future__ import annotations
@@ -34,12 +35,11 @@ if TYPE_CHECKING:
     from gossip.state.or_set import Delta, Epoch, Head, ORSet
 
 PUBLISHED_BYTES_MAX: Final = 8 * 1024
-"""Of one owner. Each neighbour sends it, so a byte here costs ten."""
+"""The largest delta published for one owner. Every neighbour forwards it, so each byte is received about ten times."""
 BATCH_BYTES_MAX: Final = 64 * 1024
 ELEMENTS_MAX: Final = 512
 AT_ONCE_MAX: Final = 128
-"""Records, and owners whose content changed, that one publication tells of: 1 or 2 ms of work. More wait for the
-next one."""
+"""The most records, and the most changed sets, in one publication: 1 to 2 ms of work. The rest waits for the next."""
 REST_SHARE: Final = 0.2
 
 _Key = TypeVar("_Key")
@@ -48,8 +48,10 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True)
 class _Change:
-    """Where this replica stood with an owner, and the removals since; None when they are not all known. `entered`: it
-    came there from an epoch before, by the head alone, and so may others."""
+    """An unpublished change of one set: its earlier version, and the dots removed since, or None if they are unknown.
+
+    `entered` means that this replica rebased the set to a new epoch from a head, which other replicas can do too.
+    """
 
     epoch: Epoch
     after: int
@@ -58,10 +60,10 @@ class _Change:
 
 
 class Dissemination:
-    """The changes of one replica since its last publication."""
+    """The updates of one replica since its last publication."""
 
     def __init__(self, held: ORSet) -> None:
-        self._held = held
+        self._sets = held
         self._claims: dict[tuple[str, str], Claim] = {}
         self._changes: dict[str, _Change] = {}
 
@@ -72,21 +74,21 @@ class Dissemination:
 
     @property
     def has_claims(self) -> bool:
-        """Whether records of members are among that."""
+        """Whether any member records are pending."""
         return bool(self._claims)
 
     def pause_s(self, coalesce_s: float) -> float:
-        """How long the next publication waits: for less than others when one could not tell of everything."""
+        """Return the delay until the next publication. It is shorter if the last one left updates pending."""
         return coalesce_s * (REST_SHARE if self.pending else 1)
 
     def claim(self, claim: Claim) -> None:
-        """A record is news here; it replaces what was to be said of that member by the same accuser."""
+        """Queue a new record. It replaces a queued record of the same member from the same accuser."""
         self._claims[claim.member.name, claim.accuser] = claim
 
     def change(
         self, owner: str, before: tuple[Epoch, int], delta: Delta | None = None, *, heard_by_all: bool = False
     ) -> None:
-        """An owner's set changed here, by that delta if it was one."""
+        """Record that an owner's set has changed from the version `before`, by `delta` if the change was one delta."""
         change = self._changes.get(owner)
         if change is None and heard_by_all:
             return
@@ -102,21 +104,21 @@ class Dissemination:
             change.removals.extend(removals)
 
     def forget(self, owner: str) -> None:
-        """Nothing is to be said of this owner's content."""
+        """Drop the pending change of an owner's set."""
         self._changes.pop(owner, None)
 
     def take(self) -> Iterator[Members | Heads | Deltas]:
-        """What is to be published now; it is not pending any more."""
+        """Yield the messages of the next publication, and remove their updates from the queue."""
         claims, changes = _pop(self._claims), _pop(self._changes)
         for some in _batches(claims, CLAIMS_PER_MESSAGE_MAX):
             yield Members(tuple(claim for _, claim in some))
         heads: list[Head] = []
         deltas: list[Delta] = []
         for owner, change in changes:
-            if (change.epoch, change.after) < self._held.at(owner):
+            if (change.epoch, change.after) < self._sets.at(owner):
                 delta = self._delta(owner, change)
                 if delta is None or change.entered:
-                    heads.append(self._held.head(owner))
+                    heads.append(self._sets.head(owner))
                 if delta is not None:
                     deltas.append(delta)
         for heads_now in _batches(heads, HEADS_PER_MESSAGE_MAX):
@@ -124,28 +126,28 @@ class Dissemination:
         yield from _in_messages(deltas)
 
     def _delta(self, owner: str, change: _Change) -> Delta | None:
-        """What to publish of a change; None when it is to be announced."""
-        cell = self._held.cells[owner]
+        """Return the delta to publish for a change, or None if it should only be announced by a head."""
+        cell = self._sets.cells[owner]
         if change.epoch == cell.epoch and change.removals is not None:
-            delta: Delta | None = self._held.interval(owner, change.after, set(change.removals))
+            delta: Delta | None = self._sets.interval(owner, change.after, set(change.removals))
         elif change.epoch not in (cell.epoch, BOTTOM):
             return None
         elif len(cell.sequences) > (ELEMENTS_MAX if change.after == 0 else PUBLISHED_BYTES_MAX):
-            return None  # surely too large: spare the work of finding out how much
+            return None  # certainly too large, so skip building it
         else:
-            delta = self._held.diff(owner, change.epoch, change.after)
+            delta = self._sets.diff(owner, change.epoch, change.after)
         assert delta is not None
         return delta if content_bytes(delta) <= PUBLISHED_BYTES_MAX else None
 
 
 def _pop(pending: dict[_Key, _T]) -> list[tuple[_Key, _T]]:
-    """Take the first out of what is pending."""
+    """Remove and return the oldest `AT_ONCE_MAX` entries."""
     return [(key, pending.pop(key)) for key in list(islice(pending, AT_ONCE_MAX))]
 
 
-def _batches(things: Sequence[_T], most: int) -> Iterator[Sequence[_T]]:
-    for start in range(0, len(things), most):
-        yield things[start : start + most]
+def _batches(items: Sequence[_T], most: int) -> Iterator[Sequence[_T]]:
+    for start in range(0, len(items), most):
+        yield items[start : start + most]
 
 
 def _in_messages(deltas: Iterable[Delta]) -> Iterator[Deltas]:

@@ -1,24 +1,29 @@
-"""Who is down: silence, probes, suspicion.
+"""The failure detector: SWIM's probes and suspicion, with Lifeguard's local health.
 
-Each member listens to its neighbours (`gossip.state.overlay`), which say something every second. One that is silent for
-`silence_s`, or whose connection broke, is probed: by a ping, then by pings of three others on this node's behalf. When
-nobody heard it within twice `probe_timeout_s`, this node suspects it, and says so. Every member that learns of a
-suspicion waits for the suspected to deny it (a refutation, `Membership.refute`); the more members suspect
-independently, the shorter the wait, from `suspicion_max_s` down to `suspicion_min_s`, counted from when a second one
-does. Then it is DOWN. Who happens to probe a member just as it stalls does not take from the time that it has: that is
-why the second one counts, and a neighbour is suspected only after a probe that its silence, or a break, went before.
+**Probes.** Each member receives a heartbeat every second from its neighbours (`gossip.state.overlay`). If a neighbour
+sends nothing for `silence_s` or its connection breaks, it is probed with a ping, and then with ping-reqs through three
+other members. Without an ack after twice `probe_timeout_s`, this node suspects it and gossips the suspicion. As in
+SWIM, a random member is also probed every few seconds, newcomers first. So is one DOWN member, which reconnects the
+sides of a healed partition.
 
-This node may be at fault itself. *Health* is 0 when it is well, up to 8; it multiplies how long this node waits before
-it accuses. It is worse after a stall of this process, after a suspicion of this node, and when two or three helpers did
-not even say that they got no answer (one may have died too); better after each probe that succeeded. A node that hears
-none of its neighbours blames itself first: its health gets worse each second, so that it accuses the others late, but
-does. The same when none of three helpers says anything. (Rules that count others have a floor: who has no three
-neighbours, or no three to help, learns nothing about itself from their silence, and accuses at once.)
+**Suspicion.** Every member that learns of a suspicion starts a timeout, within which the suspect must refute
+(`Membership.refute`) or be declared DOWN. Independent confirmations shorten it from `suspicion_max_s` to
+`suspicion_min_s`. Two rules keep a random probe at the start of a stall from shortening the time that the member has.
+The shortened timeout runs from the first confirmation. And a neighbour is suspected only by a probe that started after
+it became unresponsive.
 
-Besides, every few seconds a random member is probed, newcomers first, and one that is DOWN: the halves of a parted
-cluster find each other that way.
+**Local health.** The fault may be this node's own. `health` is Lifeguard's local health multiplier, from 0 (healthy) to
+8, and the timeouts before a suspicion are multiplied by `health + 1`. It rises when this process stalls, when this node
+has to refute, and when at least two of the three ping-reqs get no nack. One missing nack is tolerated, because that
+member may have failed too. Each successful probe lowers it.
 
-Source: SWIM; Dadgar, Phillips, Currey, "Lifeguard: local health awareness" (arXiv 1707.00788).
+A node that receives nothing from any neighbour, or no nack from any of the three, raises the multiplier instead of
+suspecting. It suspects only when the multiplier has reached its maximum. These two rules need at least three
+neighbours, or three members for indirect probes. With fewer, silence does not show that this node is at fault, so it
+suspects without the extra delay.
+
+Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard: local health awareness" (arXiv
+1707.00788).
 """
 
 from __future__ import annotations
@@ -42,42 +47,44 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Message
 
 CHECK_S: Final = 0.5
-"""How often silence is judged."""
+"""How often the neighbours are checked for missing heartbeats."""
 TICK_S_MIN: Final = 0.05
-"""What is due within so short a time is done together."""
+"""The timer's resolution. Work that is due within this time is done in one tick."""
 HELPERS: Final = 3
 HELP_SHARE: Final = 0.5
-"""Of the probe's time-out after which a helper says that it got no answer; the rest is for the request and its word to
-arrive, on connections that may have to be made first."""
+"""The share of the probe timeout after which a relaying member sends its nack. The rest is for the ping-req and the
+nack to travel, over connections that may have to be opened first.
+"""
 DRAWN_MAX: Final = 100
-"""Among so many members, drawn by lot, helpers are looked for; then among the neighbours. They may all be gone."""
+"""The most random members examined to find relays for a ping-req, since most may be DOWN. Neighbours fill the rest."""
 RELAYS_MAX: Final = 64
 CONFIRMATIONS: Final = 3
-"""So many others that suspect the same member shorten the wait to the minimum."""
+"""The number of independent confirmations that reduce the suspicion timeout to its minimum (Lifeguard's K)."""
 ROUND_S: Final = 5.0
 """How often a random member is probed."""
 LOOKED_AT_MAX: Final = 1000
-"""So many members, most of whom may be gone, are gone through to find one to probe: 1 ms of work."""
+"""The most members examined to find one to probe, since most may be DOWN. This takes 1 ms."""
 REVIVAL_S: Final = 10.0
 REVIVERS_MIN: Final = 10
-"""How often a member that is DOWN is pinged; more often where fewer than so many live members do it."""
+"""How often a DOWN member is pinged. With fewer than `REVIVERS_MIN` live members, each pings more often."""
 HEALTH_WORST: Final = 8
 UNREACHABLE_S: Final = 30.0
-"""Who speaks but cannot be reached (`Membership.unreachable`) is suspected again so long after it denied the last
-time: often enough that it stays ranked last, and that it is found when it dies. Without this five such members among 40
-triple everybody's traffic."""
+"""The time after its last refutation during which a member that can send but not receive is not probed again
+(`Membership.unreachable`). It is short enough that the member stays ranked last, and that its failure is detected.
+Without this pause, five such members in a cluster of 40 triple the traffic.
+"""
 BLAME_S: Final = 1.0
-"""A node that hears nobody gets worse so often, until it is as bad as can be and accuses the others."""
+"""How often a node that receives no heartbeats raises its health multiplier."""
 DEAF_MIN: Final = 3
-"""Who listens to fewer than this cannot tell whether it is deaf or they are dumb, and blames them."""
+"""The number of neighbours that must all be unresponsive before a node assumes that the fault is its own."""
 
 
 @dataclass(slots=True)
 class _Probe:
-    """A probe under way: due again when its stage ends."""
+    """A running probe. `due` is the end of its current phase, direct or indirect."""
 
     number: int
-    begun: float
+    started: float
     due: float
     helpers: list[str] = field(default_factory=list)
     nacks: int = 0
@@ -86,7 +93,7 @@ class _Probe:
 
 @dataclass(slots=True)
 class _Suspicion:
-    """A suspicion that this replica knows of, of one life of a member, and who shares it."""
+    """A suspicion of one incarnation of a member, and the members that raised it independently."""
 
     life: tuple[Epoch, int]
     started: float
@@ -97,16 +104,19 @@ class _Suspicion:
 
 @dataclass(slots=True)
 class _Relay:
-    """A ping on another's behalf: who asked, and by which number."""
+    """A ping sent for a ping-req, with the requester and its probe number."""
 
-    asker: Member
+    requester: Member
     number: int
     due: float
 
 
 class Detector:
-    """The failure detector of one replica. What it wants sent is in `sends`, what it found out in `claims`; the replica
-    takes both. `check_at` is when it judges silence next."""
+    """The failure detector of one replica.
+
+    The replica drains `sends`, the messages to send, and `claims`, the new SUSPECT and DOWN records. `check_at` is the
+    time of the next check for missing heartbeats.
+    """
 
     def __init__(self, config: Config, membership: Membership, rng: random.Random) -> None:
         self.health = 0
@@ -122,34 +132,36 @@ class Detector:
         self._relays: dict[int, _Relay] = {}
         self._newcomers: dict[str, None] = {}
         self._round: list[str] = []
-        self._deaf = False
-        self.check_at = self._round_at = self._revive_at = self._blame_at = inf
+        self._isolated = False
+        self.check_at = self._round_at = self._ping_down_at = self._degrade_at = inf
 
     def start(self, now: float) -> None:
-        """Begin."""
+        """Schedule the periodic work."""
         self.check_at = next_tick(now, CHECK_S)
-        self._blame_at = now
+        self._degrade_at = now
         self._round_at = now + ROUND_S * self._rng.random()
-        self._revive_at = now + REVIVAL_S * self._rng.random()
-        self._plan(now)
+        self._ping_down_at = now + REVIVAL_S * self._rng.random()
+        self._update_deadline(now)
 
-    # What happened.
+    # Inputs.
 
     def heard(self, name: str) -> None:
-        """A member gave a sign of life."""
+        """Record a message from a member. This completes a running probe of it, and improves local health."""
         if self._probes and self._probes.pop(name, None) is not None:
             self.health = max(0, self.health - 1)
 
     def strained(self) -> None:
-        """This process stalled, or was suspected by others."""
+        """Raise the health multiplier, because this process stalled or was suspected."""
         self.health = min(HEALTH_WORST, self.health + 1)
 
     def newcomer(self, name: str) -> None:
-        """A member that nobody here knew is there, it is said (R4)."""
+        """Queue a newly learned member to be probed first (rule R4 in `gossip.state.membership`)."""
         self._newcomers[name] = None
 
     def learned(self, claim: Claim, now: float) -> bool:
-        """Note a record that may be known; whether it is of a suspicion that deserves to be passed on."""
+        """Update the suspicions from a received record. Return whether it is a new suspicion or confirmation to
+        gossip.
+        """
         member = claim.member
         if member.status is not Status.SUSPECT:
             if self._suspicions:
@@ -173,22 +185,22 @@ class Detector:
         return True
 
     def accuser(self, member: Member) -> str:
-        """One who suspects a member; nobody when its record does not say SUSPECT."""
+        """Return the first member that suspected `member`, or "" if its status is not SUSPECT."""
         known = self._suspicions.get(member.name) if member.status is Status.SUSPECT else None
         return next(iter(known.accusers), "") if known else ""
 
     def certain_at(self, member: Member) -> float:
-        """When this replica would call a member DOWN, if nothing else happens; infinity when it does not suspect it."""
+        """Return when the suspicion of a member expires, or infinity if there is none."""
         known = self._suspicions.get(member.name)
         return known.expires if known is not None and known.life == member.life else inf
 
     def suspect(self, name: str, now: float) -> None:
-        """A connection broke: probe that member at once."""
+        """Probe a neighbour immediately, because its connection broke."""
         if name in self._membership.linked:
             self._probe(name, now)
 
     def asked(self, request: PingRequest, now: float) -> None:
-        """Ping somebody on another's behalf."""
+        """Handle a ping-req: ping the target for the requester."""
         if len(self._relays) < RELAYS_MAX:
             self._number += 1
             due = now + HELP_SHARE * self._config.probe_timeout_s
@@ -197,36 +209,36 @@ class Detector:
             self.deadline = min(self.deadline, due)
 
     def acknowledged(self, ack: Ack) -> None:
-        """A ping was answered; if it was on another's behalf, pass it on.
+        """Handle an ack, and forward it if the ping was sent for a ping-req.
 
-        If another member answers than the one that was pinged, that one is not there any more, and its address has a
-        new owner. There is nothing more to wait for.
+        An ack from a member other than the probed one shows that the address has been reused. The probed member is then
+        suspected without further waiting.
         """
         relay = self._relays.pop(ack.number, None)
         if relay is not None:
-            self.sends.append((relay.asker, Ack(ack.member, relay.number)))
+            self.sends.append((relay.requester, Ack(ack.member, relay.number)))
         for name, probe in list(self._probes.items()):
             if probe.number == ack.number and name != ack.member.name:
                 del self._probes[name]
-                self._accuse(name)
+                self._raise_suspicion(name)
 
     def refused(self, number: int) -> None:
-        """A helper is there, but got no answer either."""
+        """Handle a nack: the relaying member is reachable, but got no ack either."""
         for probe in self._probes.values():
             if probe.number == number:
                 probe.nacks += 1
 
     def forget(self, name: str) -> None:
-        """This member is not known any more."""
+        """Drop all state about a member."""
         self._probes.pop(name, None)
         self._suspicions.pop(name, None)
         self._newcomers.pop(name, None)
 
     def excuse(self, pause_s: float) -> None:
-        """This process itself slept: all waits take as much longer."""
+        """Extend all running timeouts, because this process was paused for `pause_s`."""
         self.strained()
         for probe in self._probes.values():
-            probe.begun += pause_s
+            probe.started += pause_s
             probe.due += pause_s
         for relay in self._relays.values():
             relay.due += pause_s
@@ -235,67 +247,67 @@ class Detector:
             suspicion.confirmed += pause_s
             suspicion.expires += pause_s
 
-    # What time brings.
+    # Timers.
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Handle the timeouts and periodic probes that are due."""
         soon = now + TICK_S_MIN
         if soon < self.deadline:
             return
         if soon >= self.check_at:
             self.check_at = next_tick(now, CHECK_S)
-            self._check(now)
+            self._check_heartbeats(now)
         for number, relay in list(self._relays.items()):
             if now >= relay.due:
                 del self._relays[number]
-                self.sends.append((relay.asker, Nack(relay.number)))
+                self.sends.append((relay.requester, Nack(relay.number)))
         for name, probe in list(self._probes.items()):
             if now >= probe.due:
-                self._advance(name, probe, now)
+                self._probe_timed_out(name, probe, now)
         for name, suspicion in list(self._suspicions.items()):
             if now >= suspicion.expires:
-                self._condemn(name, suspicion)
+                self._declare_down(name, suspicion)
         if now >= self._round_at:
             self._round_at = now + ROUND_S * self._rng.uniform(0.8, 1.2)
-            self._next_of_round(now)
-        if now >= self._revive_at:
+            self._probe_next_member(now)
+        if now >= self._ping_down_at:
             share = min(1.0, (len(self._membership.others) + 1 - len(self._membership.gone)) / REVIVERS_MIN)
-            self._revive_at = now + share * REVIVAL_S * self._rng.uniform(0.8, 1.2)
-            self._revive()
-        self._plan(now)
+            self._ping_down_at = now + share * REVIVAL_S * self._rng.uniform(0.8, 1.2)
+            self._ping_down_member()
+        self._update_deadline(now)
 
-    def _plan(self, now: float) -> None:
-        due = min(self.check_at, self._round_at, self._revive_at)
+    def _update_deadline(self, now: float) -> None:
+        due = min(self.check_at, self._round_at, self._ping_down_at)
         due = min((due, *(probe.due for probe in self._probes.values())))
         due = min((due, *(relay.due for relay in self._relays.values())))
         due = min((due, *(suspicion.expires for suspicion in self._suspicions.values())))
         self.deadline = max(due, now + TICK_S_MIN)
 
-    def _check(self, now: float) -> None:
+    def _check_heartbeats(self, now: float) -> None:
         for suspicion in self._suspicions.values():
-            suspicion.expires = self._expiry(suspicion)  # fewer may be able to confirm by now
+            suspicion.expires = self._expiry(suspicion)  # fewer members may be left to confirm
         linked = self._membership.linked
         late_s = self._config.silence_s * (self.health + 1)
-        soon = now + TICK_S_MIN  # a heartbeat that should have come by now does not come by then
+        soon = now + TICK_S_MIN  # the timer may fire this much before the check is due
         late = [name for name, other in linked.items() if other.disconnected or soon - other.heard_at > late_s]
         silent = sum(self._membership.silent(other, soon) for other in linked.values())
-        self._deaf = silent == len(linked) >= DEAF_MIN and not (late and self.health == HEALTH_WORST)
-        if self._deaf:
-            if now >= self._blame_at:
-                self._blame_at = now + BLAME_S
+        self._isolated = silent == len(linked) >= DEAF_MIN and not (late and self.health == HEALTH_WORST)
+        if self._isolated:
+            if now >= self._degrade_at:
+                self._degrade_at = now + BLAME_S
                 self.strained()
             return
         for name in late:
             self._probe(name, now)
 
     def _probe(self, name: str, now: float) -> bool:
-        """Begin to probe a member; False when there is no reason to, or no such member."""
+        """Start a probe. Return False if the member is unknown or DOWN, or if another probe would show nothing new."""
         suspicion = self._suspicions.get(name)
-        accused = suspicion is not None and self._membership.me.name in suspicion.accusers
+        suspected = suspicion is not None and self._membership.me.name in suspicion.accusers
         other = self._membership.others.get(name)
-        if other is None or other.member.status >= Status.DOWN or name in self._probes or accused:
+        if other is None or other.member.status >= Status.DOWN or name in self._probes or suspected:
             return False
-        # A connection that breaks was there, so that is another matter.
+        # A broken connection was working before, so it is probed even for a member that was unreachable.
         if (
             not other.disconnected
             and self._membership.unreachable(other, now)
@@ -309,7 +321,7 @@ class Detector:
         self.deadline = min(self.deadline, due)
         return True
 
-    def _advance(self, name: str, probe: _Probe, now: float) -> None:
+    def _probe_timed_out(self, name: str, probe: _Probe, now: float) -> None:
         other = self._membership.others.get(name)
         if other is None or other.member.status >= Status.DOWN:
             del self._probes[name]
@@ -317,36 +329,36 @@ class Detector:
             probe.indirect = True
             probe.due = now + self._config.probe_timeout_s * (self.health + 1)
             request = PingRequest(self._membership.me, probe.number, other.member)
-            helpers = self._helpers(name)
+            helpers = self._choose_relays(name)
             probe.helpers = [helper.name for helper in helpers]
             self.sends.extend((helper, request) for helper in helpers)
         else:
             del self._probes[name]
-            # A helper that is silent itself says nothing about this node.
-            alive = sum(self._alive(helper, now) for helper in probe.helpers)
+            # A missing nack counts against this node only if the relaying member is otherwise responsive.
+            alive = sum(self._is_responsive(helper, now) for helper in probe.helpers)
             missing = alive - probe.nacks if len(probe.helpers) == HELPERS else 0
-            if missing < 2:  # one may have died together with the one that is probed
+            if missing < 2:  # one may have failed together with the target
                 missing = 0
-            # A probe that chance began as a neighbour fell silent does not take from the time that it has.
-            early = other.linked_at is not None and not self._membership.silent(other, probe.begun)
-            doubtful = early or self._deaf or (missing == HELPERS and self.health < HEALTH_WORST)
+            # A random probe that started before the neighbour counted as unresponsive must not suspect it early.
+            early = other.linked_at is not None and not self._membership.silent(other, probe.started)
+            inconclusive = early or self._isolated or (missing == HELPERS and self.health < HEALTH_WORST)
             self.health = min(HEALTH_WORST, self.health + missing)
-            if not doubtful:
-                self._accuse(name)
+            if not inconclusive:
+                self._raise_suspicion(name)
 
-    def _accuse(self, name: str) -> None:
+    def _raise_suspicion(self, name: str) -> None:
         other = self._membership.others.get(name)
         if other is not None and other.member.status < Status.DOWN:
-            accused = replace(other.member, status=Status.SUSPECT)
-            self.claims.append(Claim(accused, self._membership.me.name))
+            suspected = replace(other.member, status=Status.SUSPECT)
+            self.claims.append(Claim(suspected, self._membership.me.name))
 
-    def _alive(self, name: str, now: float) -> bool:
-        """Whether a helper, as far as this node can tell, is there."""
+    def _is_responsive(self, name: str, now: float) -> bool:
+        """Return whether a relaying member is known and, if it is a neighbour, responsive."""
         other = self._membership.linked.get(name)
         return name in self._membership.others if other is None else not self._membership.silent(other, now)
 
-    def _helpers(self, target: str) -> list[Member]:
-        """Some to ask for help, rather those that are no neighbours: they see the target from elsewhere."""
+    def _choose_relays(self, target: str) -> list[Member]:
+        """Choose the members for a ping-req. Non-neighbours are preferred, because they have another network path."""
         others, linked = self._membership.others, self._membership.linked
         names, helpers = list(others), []
         for _ in range(min(len(names), DRAWN_MAX)):
@@ -359,30 +371,36 @@ class Detector:
         return helpers + self._rng.sample(near, min(HELPERS - len(helpers), len(near)))
 
     def _draw(self, names: list[str]) -> str:
-        """Take one out by lot. So many are shuffled as they are used up, not all at once, which takes milliseconds."""
+        """Remove and return a random name. Shuffling a long list in advance would take milliseconds."""
         drawn = self._rng.randrange(len(names))
         names[drawn], names[-1] = names[-1], names[drawn]
         return names.pop()
 
     def _expiry(self, suspicion: _Suspicion) -> float:
-        """When a suspicion that nobody denied becomes certain (Lifeguard's formula). Never later than it was to: who
-        joins meanwhile could confirm it too, and gives the suspected no more time."""
+        """Return when a suspicion expires, by Lifeguard's formula.
+
+        The result never moves later. New members raise the number of possible confirmations, but must not extend it.
+        """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
-        # The suspect and its first accuser cannot confirm; this node's own word counts like any other's.
-        able = len(self._membership.others) + 1 - len(self._membership.gone) - len(self._suspicions) - 1
-        wanted = min(CONFIRMATIONS, able)
-        got = len(suspicion.accusers) - 1
-        since = suspicion.confirmed if got else suspicion.started
-        wait_s = least if got >= wanted else most - (most - least) * math.log(got + 1) / math.log(wanted + 1)
+        # Suspects and the first accuser cannot confirm. This node's own suspicion counts like any other.
+        possible = len(self._membership.others) + 1 - len(self._membership.gone) - len(self._suspicions) - 1
+        wanted = min(CONFIRMATIONS, possible)
+        confirmations = len(suspicion.accusers) - 1
+        since = suspicion.confirmed if confirmations else suspicion.started
+        wait_s = (
+            least
+            if confirmations >= wanted
+            else most - (most - least) * math.log(confirmations + 1) / math.log(wanted + 1)
+        )
         return min(since + wait_s, suspicion.started + most, suspicion.expires)
 
-    def _condemn(self, name: str, suspicion: _Suspicion) -> None:
+    def _declare_down(self, name: str, suspicion: _Suspicion) -> None:
         del self._suspicions[name]
         other = self._membership.others.get(name)
         if other is not None and other.member.life == suspicion.life and other.member.status is Status.SUSPECT:
             self.claims.append(Claim(replace(other.member, status=Status.DOWN)))
 
-    def _next_of_round(self, now: float) -> None:
+    def _probe_next_member(self, now: float) -> None:
         for name in list(islice(self._newcomers, LOOKED_AT_MAX)):
             del self._newcomers[name]
             if self._probe(name, now):
@@ -393,7 +411,7 @@ class Detector:
             if self._probe(self._draw(self._round), now):
                 return
 
-    def _revive(self) -> None:
+    def _ping_down_member(self) -> None:
         down = [name for name, other in self._membership.gone.items() if other.member.status is Status.DOWN]
         if down:
             self._number += 1

@@ -1,14 +1,14 @@
-"""What is known to exist and is not here, and whom to ask for it.
+"""Tracks the set versions that are known to exist but have not arrived, and decides whom to pull them from.
 
-A missing delta is mostly on its way, so a pull waits a moment. The first goes to the member that showed the gap, since
-it surely has what is missing, later ones to the owner. After a few the gap is given up: the comparison with a random
-member finds it, if it still is one. Who is too busy to answer says so, and the next that shows the gap is asked: so a
-large set that many want at once spreads through those who have it already.
+A missing delta is usually in transit, so the first pull is delayed briefly. It goes to the member that revealed the
+gap, which must have the data. Retries go to the owner. After a few pulls the gap is left to anti-entropy. If a member
+replies `Busy`, the next member that revealed the gap is asked, so a large set spreads through the replicas that already
+have it.
 
-A delta that came too early is not kept: the answer brings it again, and that is as soon and costs no more, on networks
-that reorder or lose messages too.
+Deltas that arrive out of order are not buffered. The response to the pull contains them again, which is as fast and as
+cheap, even on networks that reorder or lose messages.
 
-Invariants: see `Gaps.check`.
+`Gaps.check` states the invariant.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Standing
 
 PULL_DELAY_S: Final = 0.02
-"""How long a missing delta may still arrive by itself. As much again is added at random."""
+"""The time that a missing delta gets to arrive before it is pulled. A random delay of up to the same is added."""
 PULL_RETRY_S: Final = 1.0
 PULLS_MAX: Final = 3
 OTHERS_MAX: Final = 8
@@ -33,10 +33,13 @@ WHOLE_RETRY_S: Final = 0.1
 
 
 @dataclass(slots=True)
-class _Want:
-    """An owner's version that exists, who showed it, when to ask for it, and since when it is missing. `whole`: the way
-    there from what is held is too long. `asked` is who is to answer, "" when that one was too busy; `others` are those
-    who showed the gap after the first."""
+class _Gap:
+    """A missing version of one owner's set.
+
+    `source` revealed it, and `others` revealed it later. `due` is the time of the next pull, and `since` is when the
+    gap was found. `whole` means that a snapshot is needed, because the delta is too long to apply at once. `asked` is
+    the member whose response is awaited, or "" if it was busy.
+    """
 
     epoch: Epoch
     version: int
@@ -50,17 +53,19 @@ class _Want:
 
 
 class Gaps:
-    """The gaps of one replica."""
+    """The missing versions of one replica."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._wants: dict[str, _Want] = {}
+        self._gaps: dict[str, _Gap] = {}
 
     def want(self, owner: str, epoch: Epoch, version: int, source: str, now: float, *, whole: bool = False) -> None:
-        """This version exists, `source` has it, and it is not here. `whole`: ask for all of the set."""
-        want = self._wants.get(owner)
+        """Record that `source` has a version that this replica lacks. `whole` requests a snapshot instead of a
+        delta.
+        """
+        want = self._gaps.get(owner)
         if want is None:
-            self._wants[owner] = _Want(epoch, version, source, now + self.delay_s(), now, whole)
+            self._gaps[owner] = _Gap(epoch, version, source, now + self.delay_s(), now, whole)
             return
         want.whole |= whole
         if (epoch, version) >= (want.epoch, want.version):
@@ -71,28 +76,31 @@ class Gaps:
                 self._ask_another(want, now)
 
     def refused(self, by: str, now: float) -> None:
-        """A member is too busy to answer. Another that has the same is asked at once, the owner later."""
-        for want in self._wants.values():
+        """Handle `Busy`. Pull from another member that has the version, or else from the owner at the next retry."""
+        for want in self._gaps.values():
             if want.asked == by:
                 want.asked, want.pulls = "", 1
                 self._ask_another(want, now)
 
     def forget(self, owner: str) -> None:
-        """Nothing of this owner is wanted."""
-        self._wants.pop(owner, None)
+        """Drop the gap in an owner's set."""
+        self._gaps.pop(owner, None)
 
     def due(
         self, held: ORSet, members: Container[str], now: float, *, receiving: bool = False
     ) -> dict[str, list[Standing]]:
-        """What to ask for now, by the member to ask; what has come or was asked for too often is given up. Whole sets
-        wait while an answer in parts is `receiving`: only one is taken at a time, and it may bring them."""
+        """Return the pulls to send now, by member, and drop the gaps that are filled or were pulled too often.
+
+        While a transfer in parts is `receiving`, pulls of whole sets wait. Only one transfer runs at a time, and it may
+        contain them.
+        """
         asked: dict[str, list[Standing]] = {}
-        for owner, want in list(self._wants.items()):
+        for owner, want in list(self._gaps.items()):
             if want.due > now:
                 continue
             epoch, version = held.at(owner)
             if (epoch, version) >= (want.epoch, want.version) or want.pulls == PULLS_MAX:
-                del self._wants[owner]
+                del self._gaps[owner]
                 continue
             if receiving and (want.whole or epoch != want.epoch):
                 want.due = now + WHOLE_RETRY_S
@@ -105,14 +113,14 @@ class Gaps:
         return asked
 
     def behind(self, now: float) -> tuple[int, float]:
-        """Of how many owners something is missing, and for how many seconds the oldest of it."""
-        return len(self._wants), max((now - want.since for want in self._wants.values()), default=0.0)
+        """Return the number of sets with a gap, and the age of the oldest gap in seconds."""
+        return len(self._gaps), max((now - want.since for want in self._gaps.values()), default=0.0)
 
     def delay_s(self) -> float:
-        """How long to wait for what may be on its way."""
+        """Return a randomized delay for a message that may still be in transit."""
         return PULL_DELAY_S * self._rng.uniform(1, 2)
 
-    def _ask_another(self, want: _Want, now: float) -> None:
+    def _ask_another(self, want: _Gap, now: float) -> None:
         if want.others:
             want.source, want.pulls = next(iter(want.others)), 0
             del want.others[want.source]
@@ -120,9 +128,9 @@ class Gaps:
 
     @property
     def deadline(self) -> float:
-        """When `due` has something to say; infinity when nothing is wanted."""
-        return min(want.due for want in self._wants.values()) if self._wants else inf
+        """The time of the next pull, or infinity if there are no gaps."""
+        return min(want.due for want in self._gaps.values()) if self._gaps else inf
 
     def check(self, members: Container[str]) -> None:
-        """Assert that only members' content is wanted."""
-        assert all(owner in members for owner in self._wants)
+        """Assert that every gap belongs to a known member."""
+        assert all(owner in members for owner in self._gaps)

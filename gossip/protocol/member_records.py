@@ -1,15 +1,16 @@
-"""Who speaks, and what is said of members: the records, what follows from them, and this node's own good name.
+"""Merges received member records, and refutes false records of this node.
 
-A record that is news is passed on, once. Who speaks with a record that others have overtaken is told so; it answers an
-accusation by a refutation, to all and to whoever told it, which costs no content traffic.
+A record that is new to this replica is forwarded once. A sender whose own record is outdated is sent the newer one. It
+then refutes by raising its incarnation, and sends that to all subscribers and to the member that informed it. A
+refutation does not resend any keys.
 
-**One name, two nodes.** A higher epoch of this node's name is either its own former life, whose epoch was lost with the
-disk, or another node of its name. If the record gives another address, that one is pinged: when it answers, this node
-stops and says so (`Conflict`), and when it does not, this node takes a higher epoch.
+**Duplicate names.** A record of this node's name with a higher epoch is either from an earlier run whose epoch file was
+lost, or from another node with the same name. If the record has another address, that address is pinged. If it
+responds, this node stops with `Conflict`. Otherwise this node moves to a higher epoch.
 
-**One life, lived twice.** A virtual machine that is restored with its memory goes on in an epoch of which the others
-know more than it does, and would give numbers to other changes than before. They show it: by a higher version of its
-set, or, when it has come as far again meanwhile, by an audit that fails. Then it takes a higher epoch as well.
+**Restored snapshots.** A virtual machine that is restored with its memory continues an epoch of which other replicas
+have seen more, so it would reuse sequence numbers for different changes. It detects that when a member has a higher
+version of its set, or reports a different audit hash for the same version. It then moves to a higher epoch too.
 """
 
 from __future__ import annotations
@@ -32,23 +33,24 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Message, Sender
 
 CORRECTION_S: Final = 1.0
-"""A member is told at most once in this time that a higher record of it exists, and once more if it has moved."""
+"""The minimum time between two corrections sent to a member. One more is allowed if the member has moved."""
 NAMESAKE_S: Final = 1.0
-"""How long a node of this node's name has to answer, if it runs."""
+"""How long another node with this node's name has to respond to the ping."""
 FORGOTTEN_MAX: Final = 250
-"""So many members are forgotten at a time: 1 ms of work."""
+"""The most members forgotten in one step, which takes 1 ms."""
 DISPUTED_MIN: Final = 2
-"""So many members must hold another set of this node at its own version before it begins anew. One alone may be at
-fault itself, and where there is only one neighbour its own repair is enough."""
+"""The number of members that must dispute this node's set at its current version before it starts a new epoch. A single
+member may be at fault itself, and if it is the only neighbour, its own repair is enough.
+"""
 RENEWAL_S: Final = 1.0
-"""An epoch lasts at least this long, so that two nodes of one name and one address do not chase each other."""
+"""The minimum time between new epochs, so that two nodes with the same name and address do not outbid each other."""
 
 
 class Encounters:
-    """What one replica learns of members by being spoken to.
+    """Applies received messages and records to the membership of one replica.
 
-    What it wants sent is in `sends`, those to listen to anew in `moved`. `successor` is the epoch that this node is to
-    take, above another of its name, `rival` a running node of its name. The replica acts on them and clears them.
+    The replica acts on four outputs and clears them. `sends` are messages to send, and `moved` are neighbours to
+    resubscribe to. `successor` is a new epoch that this node must enter. `rival` is a running node with the same name.
     """
 
     def __init__(self, state: State, content: Content, detector: Detector, exchange: Exchange) -> None:
@@ -56,9 +58,9 @@ class Encounters:
         self.moved: list[Member] = []
         self.successor: Epoch | None = None
         self.rival: Member | None = None
-        self._met_at = -inf
+        self._last_message_at = -inf
         self._membership = state.membership
-        self._held = state.set
+        self._sets = state.set
         self._hash = state.hash
         self._config = state.config
         self._rng = state.rng
@@ -66,19 +68,19 @@ class Encounters:
         self._detector = detector
         self._exchange = exchange
         self._counters = state.counters
-        self._namesake: Member | None = None
-        self._namesake_due = inf
-        self._outlived_at = -inf
+        self._duplicate: Member | None = None
+        self._duplicate_due = inf
+        self._superseded_at = -inf
         self._disputed: dict[str, None] = {}
-        """Who holds another set of this node at the version that it has itself."""
+        """The members that report a different set of this node at its current version."""
 
     def start(self, now: float) -> None:
-        """Begin; from now on it counts whether anybody speaks."""
-        self._met_at = now
+        """Start the clock that measures how long this node has been isolated."""
+        self._last_message_at = now
 
     def meet(self, sender: Sender, message: Message, now: float) -> bool:
-        """Note that another member speaks; whether its message is to be handled."""
-        self._met_at = now
+        """Update the membership from the sender of a message. Return False if the message is from an ended epoch."""
+        self._last_message_at = now
         record = message.member if isinstance(message, Heartbeat | Join | Ping | PingRequest | Compare) else None
         if record is not None:
             self.learn(Claim(record), now)
@@ -86,7 +88,7 @@ class Encounters:
         if other is None or other.member.epoch < sender.epoch:
             return True
         if isinstance(message, Members) and other.member.status is Status.LEFT:
-            # This may be all that one says who is back from a snapshot and cannot connect to this node.
+            # A node that was restored from a snapshot and cannot connect to this one may send nothing but this.
             record = next((claim.member for claim in message.claims if claim.member.name == sender.name), None)
             if record is not None:
                 self.learn(Claim(record), now)
@@ -97,8 +99,8 @@ class Encounters:
             return False
         if other.member.status is not Status.ALIVE:
             self._correct(other.member, other.member, now)
-        # Who is listened to is judged by what it publishes, and by its answers to pings: it may well reach this node
-        # when nobody reaches it. After a break this may have waited here since before.
+        # A neighbour counts as alive only by its publications and acks, because it may be able to send requests while
+        # no member can reach it. After a disconnect, this message may be an old one from the queue.
         if (sender.sequence or other.linked_at is None) and not other.disconnected:
             self.hear(sender.name, now)
         if sender.sequence:
@@ -109,38 +111,38 @@ class Encounters:
         return True
 
     def hear(self, name: str, now: float) -> None:
-        """A member gave a sign of life; one that is DOWN must refute that itself."""
+        """Record that a member is alive. This does not revive a DOWN member, which has to refute."""
         if name in self._membership.others and name not in self._membership.gone:
             self._membership.hear(name, now)
             self._detector.heard(name)
 
     def learn(self, claim: Claim, now: float, *, source: str = "", witnessed: bool = False) -> None:
-        """Join a record, and pass it on if it is news.
+        """Merge a record, and gossip it if it is new.
 
-        `source`: who told it of others. `witnessed`: this replica itself says so.
+        `source` is the member that relayed it. `witnessed` means that this replica's own failure detector produced it.
         """
         member = claim.member
         if member.name == self._membership.me.name:
-            self._defend(member, now, source)
+            self._refute(member, now, source)
             return
         known = self._membership.others.get(member.name)
         if known is not None and member.status is not Status.SUSPECT and member.rank <= known.member.rank:
-            return  # the most common case by far: every neighbour passes on everything
+            return  # by far the most common case, because every neighbour forwards every update
         if known is None and member.status < Status.DOWN and (longest_gone := self._membership.crowding()):
             self._forget(longest_gone)
         before = None if known is None else known.member
         certain_at = self._detector.certain_at(member)
         news = self._membership.learn(member, now, witnessed=witnessed, certain_at=certain_at)
-        doubt = self._detector.learned(claim, now)
+        new_suspicion = self._detector.learned(claim, now)
         if news:
             self._hash.touch(member.name)
             self._counters.downs += member.status is Status.DOWN
-        if news or doubt:
+        if news or new_suspicion:
             self._content.dissemination.claim(claim)
         if not news:
             return
         if before is None:
-            overlay.points(member.name)  # remembered: many at once would take long
+            overlay.points(member.name)  # fill the cache now, because hashing many names at once would block
             self._detector.newcomer(member.name)
         elif member.name in self._membership.linked and (
             (before.epoch, before.endpoints, before.server_key) != (member.epoch, member.endpoints, member.server_key)
@@ -148,52 +150,57 @@ class Encounters:
             self.moved.append(self._membership.link(member.name, now))
 
     def welcome(self, joiner: Member) -> Members:
-        """The answer to one who wants to join: enough records to find the others, who have the rest."""
+        """Return the response to a `Join`: a sample of records. The joiner gets the rest through anti-entropy."""
         names = self._membership.live()
         some = self._rng.sample(names, min(len(names), CLAIMS_PER_MESSAGE_MAX - 1))
         members = [self._membership.me, *(self._membership.others[name].member for name in some)]
         return Members(tuple(Claim(member) for member in members if member.name != joiner.name))
 
     def meet_namesake(self, sender: Sender, message: Message, now: float) -> list[Ack]:
-        """Answer one of this node's name: its own words, from a seed that is itself, or another node."""
+        """Handle a message with this node's name, from this node itself as its own seed or from a duplicate."""
         if sender.epoch == self._membership.me.epoch:
             return []
         self._counters.dropped["own_name"] += 1
-        if isinstance(message, Ack) and self._namesake is not None and sender.epoch == self._namesake.epoch:
+        if isinstance(message, Ack) and self._duplicate is not None and sender.epoch == self._duplicate.epoch:
             self._counters.conflicts += 1
-            self.rival = self._namesake
+            self.rival = self._duplicate
         if not isinstance(message, Ping):
             return []
-        self._defend(message.member, now)
+        self._refute(message.member, now)
         return [Ack(self._membership.me, message.number)]
 
     def shown(self, by: str, epoch: Epoch, version: int, *, disputed: bool = False) -> None:
-        """A member holds this node's own set as of this epoch and version; `disputed`: and says that it is another."""
-        own, at = self._held.at(self._membership.me.name)
+        """Check a member's version of this node's own set, and start a new epoch if it shows a forked history.
+
+        `disputed` means that the member found a different audit hash at this version.
+        """
+        own, at = self._sets.at(self._membership.me.name)
         if epoch != own or self.successor is not None:
             return
         if disputed:
             self._disputed[by] = None
         if version > at or len(self._disputed) >= DISPUTED_MIN:
-            self._succeed(own)
+            self._choose_next_epoch(own)
 
     def estranged(self, now: float) -> bool:
-        """R3: whether it met nobody for so long that it may know what the others do not remember of the dead."""
-        return now - self._met_at > self._config.forget_s / 2
+        """Return whether this node was isolated for so long that it may know members that all others forgot (R3)."""
+        return now - self._last_message_at > self._config.forget_s / 2
 
     @property
     def deadline(self) -> float:
-        """When `tick` has something to do."""
-        return self._namesake_due
+        """The time at which `tick` has work to do."""
+        return self._duplicate_due
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
-        if self._namesake is not None and now >= self._namesake_due:
-            self._outlive(self._namesake, now)
+        """Move to a higher epoch if a possible duplicate of this node has not responded in time."""
+        if self._duplicate is not None and now >= self._duplicate_due:
+            self._supersede(self._duplicate, now)
 
     def forget(self, now: float) -> tuple[list[str], bool]:
-        """Drop the content of those who have been gone for some time, and later their records, some at a time; who of
-        them was still listened to, and whether more are to be dropped."""
+        """Drop the keys of members that have been DOWN or LEFT for some time, and later their records.
+
+        One call drops a limited number. Return the dropped members that were neighbours, and whether more are due.
+        """
         stale = [name for name in self._membership.dropped(now) if self._content.holds(name)]
         for name in stale[:FORGOTTEN_MAX]:
             self._content.forget(name)
@@ -213,9 +220,9 @@ class Encounters:
         self._hash.touch(name)
 
     def _correct(self, to: Member, record: Member, now: float) -> None:
-        """Tell a member that a higher record of it exists; one that is DOWN may be of another half of the cluster."""
+        """Send a member the newer record of itself. A DOWN member may be across a partition, so compare states too."""
         other = self._membership.others[record.name]
-        # What went to its former address or key did not arrive, and must not hold back what would.
+        # A correction sent to its former address or key did not arrive, and must not delay this one.
         if (to.endpoints, to.server_key) != (record.endpoints, record.server_key):
             if now < other.corrected_elsewhere_at + CORRECTION_S:
                 return
@@ -227,39 +234,39 @@ class Encounters:
         if record.status is Status.DOWN:
             self._exchange.compare_with(record.name, now)
 
-    def _defend(self, accusation: Member, now: float, source: str = "") -> None:
-        """Somebody has a higher record of this node than its own."""
+    def _refute(self, record: Member, now: float, source: str = "") -> None:
+        """Handle a record of this node. If it outranks this node's own, refute it or check for a duplicate name."""
         me = self._membership.me
-        if accusation.rank <= me.rank:
+        if record.rank <= me.rank:
             return
-        if accusation.epoch == me.epoch:
-            if accusation.refutation < REFUTATION_MAX:
+        if record.epoch == me.epoch:
+            if record.refutation < REFUTATION_MAX:
                 self._counters.refutations += 1
-                self._membership.refute(accusation)
+                self._membership.refute(record)
                 self._detector.strained()
                 self._hash.touch(me.name)
                 refutation = Claim(self._membership.me)
                 self._content.dissemination.claim(refutation)
                 if source in self._membership.others:
-                    # Who calls this node DOWN may not listen to it any more, and in a small cluster that is everybody.
+                    # A member that declared this node DOWN may have unsubscribed. In a small cluster, all may have.
                     self.sends.append((self._membership.others[source].member, Members((refutation,))))
-        elif accusation.endpoints == me.endpoints:
-            self._outlive(accusation, now)
-        elif self._namesake is None:
-            self._namesake, self._namesake_due = accusation, now + NAMESAKE_S
-            self.sends.append((accusation, Ping(me, 0)))
+        elif record.endpoints == me.endpoints:
+            self._supersede(record, now)
+        elif self._duplicate is None:
+            self._duplicate, self._duplicate_due = record, now + NAMESAKE_S
+            self.sends.append((record, Ping(me, 0)))
 
-    def _outlive(self, former: Member, now: float) -> None:
-        self._namesake, self._namesake_due = None, inf
-        if now < self._outlived_at + RENEWAL_S:
+    def _supersede(self, former: Member, now: float) -> None:
+        self._duplicate, self._duplicate_due = None, inf
+        if now < self._superseded_at + RENEWAL_S:
             self._counters.conflicts += 1
             return
-        self._outlived_at = now
-        self._succeed(former.epoch)
+        self._superseded_at = now
+        self._choose_next_epoch(former.epoch)
 
-    def _succeed(self, former: Epoch) -> None:
+    def _choose_next_epoch(self, former: Epoch) -> None:
         counter, nonce = former.counter + 1, self._rng.getrandbits(64)
-        if counter > COUNTER_MAX:  # only by a mistake; others would not understand it
+        if counter > COUNTER_MAX:  # only after a bug; other members would reject a higher counter
             counter, nonce = COUNTER_MAX, self._rng.randint(former.nonce, U64_MAX)
         self.successor = Epoch(counter, nonce)
         self._disputed.clear()

@@ -1,4 +1,4 @@
-"""What a replica wants done. The driver does it in the order in which it is returned."""
+"""The actions that a replica returns to its driver, which must carry them out in order."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """To all who listen to this node."""
+    """Send a message to all subscribers of this node."""
 
     sender: Sender
     message: Message
@@ -20,7 +20,7 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """To one member, at the address in its record."""
+    """Send a message to one member, at the address in its record."""
 
     sender: Sender
     to: Member
@@ -29,7 +29,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """To whoever sent the message that was just received, the way it came."""
+    """Reply to the message that was just received, over the same connection."""
 
     sender: Sender
     message: Message
@@ -37,28 +37,28 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Listen to what this member publishes; anew, when it was listened to before."""
+    """Subscribe to a member's publications, replacing an existing subscription."""
 
     to: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Unlink:
-    """Stop listening to this member."""
+    """Close the subscription to a member."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class SaveEpoch:
-    """Store the epoch's counter durably before anything that follows is sent."""
+    """Store the epoch counter durably before any later output is sent."""
 
     counter: int
 
 
 @dataclass(frozen=True, slots=True)
 class SaveKeys:
-    """Store this node's keys, if possible: the others hold these when the epoch of this counter ends."""
+    """Try to store this node's keys, which are what the other replicas hold at the end of this epoch."""
 
     counter: int
     keys: tuple[bytes, ...]
@@ -66,7 +66,7 @@ class SaveKeys:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """Another node has this node's name, and runs. This one says nothing more; it is for a human to see to."""
+    """Another running node has this node's name. The replica has stopped, and an operator must resolve the conflict."""
 
     other: Member
 

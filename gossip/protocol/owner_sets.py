@@ -1,9 +1,11 @@
-"""How this replica's content follows that of the owners: what arrives, what is missing, what is passed on.
+"""Applies received deltas and heads to this replica's copies of the other members' sets.
 
-A delta that continues what is held is applied and passed on; one that does not shows what to pull
-(`gossip.protocol.gaps`). A head shows where a set stands: a restart without changes needs no more, otherwise
-what is missing is pulled. Content never runs ahead of its owner's record: an owner that lost its disk learns from the
-records which epochs there were, and would else choose one below that of a cell.
+A delta that continues the local version is merged and forwarded. Any other delta reveals a gap, which is pulled
+(`gossip.protocol.gaps`). A head carries only a version. That is enough if the owner restarted with the same keys, and
+otherwise it reveals a gap too.
+
+A set is never accepted for an epoch above that of its owner's record. An owner that lost its epoch file learns its
+earlier epochs from the records, and could otherwise choose an epoch below that of a replicated set.
 """
 
 from __future__ import annotations
@@ -30,8 +32,10 @@ LATER_MAX: Final = 16
 
 @dataclass(slots=True)
 class _Rebase:
-    """A new epoch being entered: the head, who showed it, where this replica stood then, what is still to be done, and
-    the deltas that came since."""
+    """A running move of a set to a new epoch.
+
+    It has the head and its sender, the version before the move, the remaining steps, and the deltas received since.
+    """
 
     head: Head
     source: str
@@ -41,27 +45,30 @@ class _Rebase:
 
 
 class Content:
-    """Other members' sets at one replica. `disputes` are the sets that were not what their owners have, as of which
-    version; the replica tells the owners."""
+    """Replicates the other members' sets.
+
+    `disputes` lists the sets whose audit hash contradicted their owner, with the version. The replica reports them to
+    the owners.
+    """
 
     def __init__(self, state: State) -> None:
         self.disputes: list[Standing] = []
         self.gaps = Gaps(state.rng)
         self.dissemination = Dissemination(state.set)
         self._membership = state.membership
-        self._held = state.set
+        self._sets = state.set
         self._lookup = state.lookup
         self._hash = state.hash
         self._counters = state.counters
         self._rebases: dict[str, _Rebase] = {}
-        """Of owners that may have begun a new epoch with the keys held of them."""
+        """The running checks of whether an owner's new epoch starts with the keys that this replica already has."""
 
     def consider(self, head: Head, source: str, now: float) -> None:
-        """Catch up with the head of a member's set; `source` has come as far."""
+        """Handle a head from `source`: rebase the set to a new epoch, audit it, or pull what is missing."""
         owner = head.owner
-        if not self._known(owner, head.epoch) or owner in self._rebases:
+        if not self._accepts(owner, head.epoch) or owner in self._rebases:
             return
-        before, steps = self._held.at(owner), self._held.rebase(head)
+        before, steps = self._sets.at(owner), self._sets.rebase(head)
         if steps is None:
             self._follow(head, source, now)
         else:
@@ -69,11 +76,11 @@ class Content:
 
     @property
     def rebasing(self) -> bool:
-        """Whether `work` has something to do."""
+        """Whether `work` has steps to run."""
         return bool(self._rebases)
 
     def work(self, now: float) -> None:
-        """Go on with what takes long, for about 1 ms."""
+        """Run one step of a rebase, which takes about 1 ms."""
         if not self._rebases:
             return
         owner, rebase = next(iter(self._rebases.items()))
@@ -90,10 +97,10 @@ class Content:
 
     def _follow(self, head: Head, source: str, now: float) -> None:
         owner = head.owner
-        at = self._held.at(owner)
+        at = self._sets.at(owner)
         if (head.epoch, head.version) == at:
-            # Only the owner's own word is worth dropping a cell.
-            if source == owner and head.audit != self._held.audit(owner):
+            # Only a mismatch with the owner itself justifies dropping a cell.
+            if source == owner and head.audit != self._sets.audit(owner):
                 self.disputes.append((owner, *at))
                 self._repair(owner, head.epoch, head.version, owner, now)
         elif head.version == 0:
@@ -102,17 +109,17 @@ class Content:
             self.gaps.want(owner, head.epoch, head.version, source, now)
 
     def apply(self, delta: Delta, source: str, now: float) -> None:
-        """Join a delta."""
+        """Merge a delta from `source`, or record the gap that it reveals."""
         owner = delta.owner
-        cell = self._held.cells.get(owner)
+        cell = self._sets.cells.get(owner)
         if cell is not None and cell.epoch == delta.epoch and delta.version <= cell.version:
             self._counters.duplicates += 1
-            return  # by far the most common case: every neighbour passes on everything
-        if not self._known(owner, delta.epoch):
+            return  # by far the most common case, because every neighbour forwards every update
+        if not self._accepts(owner, delta.epoch):
             return
-        before = self._held.at(owner)
-        outcome = self._held.apply(delta)
-        if self._held.cells.get(owner) is not cell:
+        before = self._sets.at(owner)
+        outcome = self._sets.apply(delta)
+        if self._sets.cells.get(owner) is not cell:
             self._lookup.outdated(owner)
         if outcome is Outcome.APPLIED:
             heard_by_all = source == owner and overlay.mesh(len(self._membership.others) + 1)
@@ -121,7 +128,7 @@ class Content:
             self._counters.gaps += 1
             if (rebase := self._rebases.get(owner)) is not None:
                 if len(rebase.later) < LATER_MAX:
-                    rebase.later.append(delta)  # what it continues is nearly there
+                    rebase.later.append(delta)  # it continues the epoch that is being entered
                 return
             self.gaps.want(owner, delta.epoch, delta.version, source, now)
         elif outcome is Outcome.LONG:
@@ -130,34 +137,34 @@ class Content:
             self._repair(owner, delta.epoch, delta.version, source, now)
 
     def install(self, owner: str, cell: Cell) -> None:
-        """A snapshot that came in pieces is complete."""
-        if not self._known(owner, cell.epoch):
-            self._held.abandon(cell)
+        """Install a snapshot whose last part has arrived."""
+        if not self._accepts(owner, cell.epoch):
+            self._sets.abandon(cell)
             return
-        before = self._held.at(owner)
-        if self._held.install(owner, cell) is Outcome.APPLIED:
+        before = self._sets.at(owner)
+        if self._sets.install(owner, cell) is Outcome.APPLIED:
             self._lookup.outdated(owner)
             self._advanced(owner, before, None)
 
     def holds(self, owner: str) -> bool:
-        """Whether anything is held of an owner."""
-        return owner in self._held.cells
+        """Return whether this replica has a cell for an owner."""
+        return owner in self._sets.cells
 
     def forget(self, owner: str) -> None:
-        """Drop all content of an owner."""
+        """Drop an owner's set, and all pending work on it."""
         self._rebases.pop(owner, None)
-        self._held.forget(owner)
+        self._sets.forget(owner)
         self.gaps.forget(owner)
         self.dissemination.forget(owner)
         self._lookup.outdated(owner)
         self._hash.touch(owner)
 
-    def _known(self, owner: str, epoch: Epoch) -> bool:
-        """Whether content of this epoch may be held of this owner."""
+    def _accepts(self, owner: str, epoch: Epoch) -> bool:
+        """Return whether this replica accepts an owner's set for this epoch."""
         if owner == self._membership.me.name:
             return False
         other = self._membership.others.get(owner)
-        dropped = owner in self._membership.gone and owner not in self._held.cells
+        dropped = owner in self._membership.gone and owner not in self._sets.cells
         if other is None or epoch > other.member.epoch or dropped:
             self._counters.dropped["unknown_owner"] += 1
             return False
@@ -170,7 +177,7 @@ class Content:
         self.dissemination.change(owner, before, delta, heard_by_all=heard_by_all)
 
     def _repair(self, owner: str, epoch: Epoch, version: int, source: str, now: float) -> None:
-        """What is held contradicts the owner: drop it, and pull it whole."""
+        """Drop a set that contradicts its owner, and pull a snapshot of it."""
         self._counters.audit_mismatches += 1
         self.forget(owner)
         self.gaps.want(owner, epoch, version, source, now)

@@ -1,13 +1,11 @@
-"""One node's copy of the shared state, and the whole protocol: sans I/O.
+"""The whole protocol for one node, as a state machine without I/O.
 
-Inputs are method calls, each with the time; outputs are what they return. The replica never sleeps, sends or reads a
-clock, and given the same inputs and the same `random.Random` it returns the same outputs. `gossip.node` drives it with
-sockets, `gossip.simulation` with a simulated network.
+Inputs are method calls that take the current time, and outputs are their return values. A replica never sleeps, sends
+or reads a clock. The same inputs and the same `random.Random` produce the same outputs. `gossip.node` drives it with
+sockets, and `gossip.simulation` with a simulated network.
 
-It is put together from parts: who speaks and what is said of members (`gossip.protocol.member_records`), the failure
-detector (`gossip.protocol.failure_detector`), the content and what is passed on (`gossip.protocol.owner_sets`,
-`gossip.protocol.dissemination`), and the repair by comparison (`gossip.protocol.anti_entropy`). Here is what connects
-them: what becomes of each message, and when what is done.
+This module dispatches messages and timers to the parts in `gossip.protocol`: `member_records` and `failure_detector`
+for the membership, `owner_sets` for the keys, `dissemination` for forwarding, and `anti_entropy` for repair.
 """
 
 from __future__ import annotations
@@ -58,28 +56,33 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Message
 
 REVISE_S: Final = 0.5
-"""How often visibility is judged."""
+"""How often the visibility of members is re-evaluated."""
 PAUSE_S: Final = 0.5
-"""A tick later than this means that this process slept, and that the others' silence is not theirs."""
+"""A tick that is later than this means that this process was paused, so missing heartbeats are not the senders'
+fault.
+"""
 LATE_S: Final = 0.02
 SLOWDOWN_MAX: Final = 10.0
-"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes content and compares n times less
-often, up to this limit: in a rollout all nodes announce new content, and every publication is work for eight others."""
+"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes deltas and runs anti-entropy n
+times less often, up to this limit. In a rollout all nodes add keys, and each publication is work for eight others.
+"""
 TAUGHT_S: Final = 10.0
-"""The content that a newcomer is sent in this time is no news to the others, and it does not pass it on. That holds its
-loop a sixth less while it joins (`python -m tests.benchmark.gossip_join`)."""
+"""For this time after its start, a node does not forward the sets that it receives in parts, because the other members
+already have them. Joining then takes a sixth less time on its event loop (`python -m tests.benchmark.gossip_join`).
+"""
 
 AWAITED_KEYS: Final = 8192
-"""But a set so large takes a while to send, and many who join at the same time may wait for it: they learn who has it.
-Of 100 that join one with 65,536 keys, at 10 ms one way, the last has them after 5.4 s instead of 9.6."""
+"""Sets of at least this size are announced anyway, so that other joining nodes can pull them from this one. If 100
+nodes join one with 65,536 keys, at 10 ms one way, the last has them after 5.4 s instead of 9.6 s.
+"""
 
 
 class Replica:
-    """The state of one node and its protocol.
+    """The state and the protocol of one node.
 
-    `counter` is the epoch's counter that was stored last, 0 when there is none. Keys that are added before `start`
-    make the epoch's base: when a node restarts with the content it had, the others need not be sent it again. `former`
-    are the keys that it had when that epoch ended (`SaveKeys`): then the others need only what changed since.
+    `counter` is the last stored epoch counter, or 0. Keys added before `start` form the base of the epoch, so a node
+    that restarts with the same keys need not send them again. `former` are the keys with which the previous epoch ended
+    (`SaveKeys`). With them, only the changes since then are sent.
     """
 
     def __init__(
@@ -110,33 +113,34 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._listening = Listening(self.membership)
-        self._taught_until = self._flush_at = self._hold_s = self._heartbeat_at = self._revise_at = self._late_s = 0.0
+        self._joining_until = self._flush_at = self._hold_s = self._heartbeat_at = self._visibility_at = (
+            self._late_s
+        ) = 0.0
 
     # Inputs.
 
     def prepare(self) -> Iterator[None]:
-        """Put the keys in order, which takes time if they are many, in steps of about 1 ms. None may be added or
-        removed between them."""
+        """Sort the keys for the new epoch, in steps of about 1 ms. Do not add or remove keys between the steps."""
         if self._former is not None:
             former, self._former = self._former, None
             yield from self.set.begin(self.me.epoch, former)
 
     def start(self, now: float) -> list[Output]:
-        """Begin, after what `prepare` left to do. Nothing was sent before."""
+        """Finish `prepare` and start the protocol. Nothing is sent before this call."""
         for _ in self.prepare():
             pass
         self._running = True
-        self._taught_until = now + TAUGHT_S
+        self._joining_until = now + TAUGHT_S
         self._flush_at = now
         self._encounters.start(now)
         self._exchange.sync_at = now + self._rng.uniform(0, self.config.sync_s)
         self._detector.start(now)
-        self._renew(now)
-        self._revise_at = self._detector.check_at
+        self._enter_epoch(now)
+        self._visibility_at = self._detector.check_at
         return self._take(now)
 
     def add(self, key: bytes, now: float) -> list[Output]:
-        """Add an element of this node's own; nothing happens when it is there. Too much is refused and counted."""
+        """Add a key to this node's set, unless it is present. A key that exceeds a limit is refused and counted."""
         before = self.set.at(self.me.name)
         if self.set.add(key):
             self._changed(before)
@@ -145,7 +149,7 @@ class Replica:
         return self._take(now)
 
     def add_all(self, keys: Sequence[bytes], now: float) -> list[Output]:
-        """Add some elements of this node's own, at most some hundred at a time."""
+        """Add several keys to this node's set. Pass at most a few hundred at a time, to keep the call short."""
         before = self.set.at(self.me.name)
         self.counters.refused_keys += self.set.add_all(keys)
         if self.set.at(self.me.name) != before:
@@ -153,27 +157,27 @@ class Replica:
         return self._take(now)
 
     def remove(self, key: bytes, now: float) -> list[Output]:
-        """Remove an element of this node's own; nothing happens when it is not there."""
+        """Remove a key from this node's set, if it is present."""
         before = self.set.at(self.me.name)
         if self.set.remove(key):
             self._changed(before)
         return self._take(now)
 
     def join(self) -> tuple[Sender, Join | Compare]:
-        """The message to send to a seed, whose name is not known yet."""
+        """Return the message for a seed: `Join` if this node knows no live member, and otherwise `Compare`."""
         if self.membership.live():
             return self.sender(), Compare(self.me, self._hash.fingerprint())
         return self.sender(), Join(self.me)
 
     def leave(self, now: float) -> list[Output]:
-        """Say farewell, unless this node has stopped already. The replica does nothing after this."""
+        """Publish a LEFT record, unless the replica has already stopped. It does nothing after this call."""
         if not self._running:
             return []
         while self._content.dissemination.pending:
             self._flush(now)
         self.membership.me = replace(self.me, status=Status.LEFT)
         self._hash.touch(self.me.name)
-        # Twice, since nobody will repair its loss.
+        # Send it twice, because this node will not be there to repair a loss.
         for _ in range(2):
             self._publish(Members((Claim(self.me),)))
         self._running = False
@@ -181,24 +185,24 @@ class Replica:
         return self._take(now)
 
     def disconnected(self, name: str, now: float) -> list[Output]:
-        """The connection over which a member's publications came is broken."""
+        """Handle the loss of the subscription to a member."""
         self.membership.disconnected(name, now)
         self._detector.suspect(name, now)
         return self._take(now)
 
     def connected(self, name: str, now: float) -> list[Output]:
-        """This node listens to a member from now on, and asks it for what it missed before."""
+        """Handle a newly connected subscription: compare states with that member to get what was missed before."""
         if name in self.membership.linked and self._running:
             self.membership.connected(name, now)
             self._exchange.compare_with(name, now)
         return self._take(now)
 
     def receive(self, sender: Sender, message: Message, now: float) -> list[Output]:
-        """A message came."""
+        """Handle a received message."""
         if not self._running:
             return []
         if self._encounters.estranged(now):
-            self._advance(now)  # it slept; what it knew goes before it meets anybody, who will speak again
+            self._advance(now)  # after a long sleep, forget all members first; the sender will send again
             if self.membership.others:
                 return self._take(now)
         if sender.name == self.me.name:
@@ -206,17 +210,17 @@ class Replica:
         elif self._encounters.meet(sender, message, now):
             self._handle(sender, message, now)
         elif isinstance(message, Join):
-            # It lost its epoch, and may not be reached but by an answer.
+            # The sender lost its epoch file, and may be reachable only by a reply.
             self._reply([Members((Claim(self.membership.others[sender.name].member),))])
         return self._take(now)
 
     def tick(self, now: float) -> list[Output]:
-        """Do what is due. To be called at `deadline`, or earlier or later."""
+        """Run the timers that are due. Call it at `deadline`; an earlier or later call is harmless."""
         if self._running:
             self._advance(now)
         return self._take(now)
 
-    # What is known.
+    # State.
 
     @property
     def me(self) -> Member:
@@ -225,12 +229,12 @@ class Replica:
 
     @property
     def deadline(self) -> float:
-        """When `tick` has something to do."""
+        """The time at which `tick` has work to do."""
         busy = not self.set.swept or self._content.rebasing or self._listening.busy
         return 0.0 if busy and self._running else self._due()
 
     def check(self) -> None:
-        """Assert the invariants; linear in the size of the state."""
+        """Assert the invariants, in time linear in the size of the state."""
         self.membership.check()
         self.set.check()
         self.lookup.check()
@@ -243,23 +247,23 @@ class Replica:
             assert self.set.at(name)[0] <= other.member.epoch, "no set is of an epoch that is not on record"
         self._content.gaps.check(known)
 
-    # This node's own set, and its epochs.
+    # This node's own set and its epochs.
 
-    def _renew(self, now: float) -> None:
-        """Speak in the epoch that stands in this node's record."""
+    def _enter_epoch(self, now: float) -> None:
+        """Enter the epoch in this node's record: store it, and announce it with a heartbeat."""
         self._outputs.append(SaveEpoch(self.me.epoch.counter))
         self.set.renew(self.me.epoch)
         self._hash.touch(self.me.name)
         self._content.dissemination.forget(self.me.name)
-        self._beat(now)
+        self._send_heartbeat(now)
 
     def _changed(self, before: tuple[Epoch, int]) -> None:
-        """This node's own set changed."""
+        """Queue a change of this node's own set for publication."""
         self._hash.touch(self.me.name)
         if self._running:
             self._content.dissemination.change(self.me.name, before)
 
-    # What becomes of a message.
+    # Message handling.
 
     def _handle(self, sender: Sender, message: Message, now: float) -> None:  # noqa: C901, PLR0912 - a table
         match message:
@@ -301,7 +305,7 @@ class Replica:
                         self._encounters.shown(sender.name, shown.epoch, shown.version)
                 self._reply(self._exchange.asked(sender.name, message, now))
             case Pull(have):
-                me = self.me.name  # they may be very many
+                me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
                     if owner == me and (epoch, version) >= self.set.at(owner):
                         self._encounters.shown(sender.name, epoch, version, disputed=True)
@@ -323,13 +327,13 @@ class Replica:
         cells, answer = taken
         for owner, cell in cells:
             self._content.install(owner, cell)
-        if now < self._taught_until:
+        if now < self._joining_until:
             small = [owner for owner, cell in cells if len(cell.sequences) < AWAITED_KEYS]
             for owner in (*(delta.owner for delta in part.deltas), *small):
                 self._content.dissemination.forget(owner)
         self._reply(answer)
 
-    # What time brings.
+    # Timers.
 
     def _advance(self, now: float) -> None:
         pause_s = now - self._due()
@@ -339,15 +343,15 @@ class Replica:
             self.membership.excuse(pause_s, now)
             self._detector.excuse(pause_s)
         soon = now + TICK_S_MIN
-        judging = soon >= self._revise_at
+        visibility_due = soon >= self._visibility_at
         if soon >= self._heartbeat_at:
-            self._beat(now)
-        if judging:
-            self._revise(now)
+            self._send_heartbeat(now)
+        if visibility_due:
+            self._update_visibility(now)
         self._outputs.extend(self._listening.tick(now))
         self._encounters.tick(now)
         self._detector.tick(now)
-        self._exchange.tick(now, now + REVISE_S / 2 if judging else now)
+        self._exchange.tick(now, now + REVISE_S / 2 if visibility_due else now)
         self._pull(now)
         self.set.sweep()
 
@@ -356,7 +360,7 @@ class Replica:
             return inf
         return min(
             self._heartbeat_at,
-            self._revise_at,
+            self._visibility_at,
             self._listening.due_at,
             self._exchange.sync_at,
             self._encounters.deadline,
@@ -365,13 +369,13 @@ class Replica:
             self._publish_at(),
         )
 
-    def _revise(self, now: float) -> None:
-        self._revise_at = now
+    def _update_visibility(self, now: float) -> None:
+        self._visibility_at = now
         if self.membership.revise(now + TICK_S_MIN):
-            return  # very many are to be judged, and then forgotten: some in each tick
+            return  # more members are due, so continue in the next tick
         unlinked, more = self._encounters.forget(now)
-        check_at = self._detector.check_at  # at the latest now, or it was put off once
-        self._revise_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
+        check_at = self._detector.check_at  # at most `now`, unless the detector has already rescheduled it
+        self._visibility_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
         self._outputs.extend(map(Unlink, unlinked))
         self._outputs.extend(Link(member) for member in self.membership.relink(now))
 
@@ -391,13 +395,13 @@ class Replica:
         self._flush_at, self._hold_s = now + pause_s, (self._exchange.slowdown - 1) * pause_s
 
     def _publish_at(self) -> float:
-        """Only content is held back for lack of CPU. A late refutation would get this node declared down."""
+        """Return when to publish next. Lack of CPU delays only deltas, because a late refutation would be fatal."""
         dissemination = self._content.dissemination
         if not dissemination.pending:
             return inf
         return self._flush_at + (0.0 if dissemination.has_claims else self._hold_s)
 
-    def _beat(self, now: float) -> None:
+    def _send_heartbeat(self, now: float) -> None:
         self._heartbeat_at = next_tick(now, self.config.heartbeat_s)
         self._publish(Heartbeat(self.me, self.set.head()))
 
@@ -413,18 +417,18 @@ class Replica:
         self._outputs.append(Publish(sender, message))
 
     def sender(self) -> Sender:
-        """Who speaks, in a message to one."""
+        """Return this node's sender header for a message to a single member."""
         return Sender(self.me.name, self.me.epoch, 0, self._listening.protocol)
 
     def _take(self, now: float) -> list[Output]:
-        """All that is to be done now, whichever part wants it."""
+        """Collect the outputs of all parts, and return them."""
         if self._running:
             self._settle(now)
         outputs, self._outputs = self._outputs, []
         return outputs
 
     def _settle(self, now: float) -> None:
-        """Act on what the parts found out, and collect what they want sent."""
+        """Act on the results of the parts, and collect their messages."""
         claims, self._detector.claims = self._detector.claims, []
         for claim in claims:
             self.counters.suspicions += claim.member.status is Status.SUSPECT
@@ -432,7 +436,7 @@ class Replica:
         if (epoch := self._encounters.successor) is not None:
             self._encounters.successor = None
             self.membership.me = replace(self.me, epoch=epoch, refutation=0)
-            self._renew(now)
+            self._enter_epoch(now)
         if (rival := self._encounters.rival) is not None:
             self._running = False
             self._outputs.append(Conflict(rival))
@@ -447,7 +451,7 @@ class Replica:
         moved, self._encounters.moved = self._encounters.moved, []
         self._outputs.extend(map(Link, moved))
         disputes, self._content.disputes = self._content.disputes, []
-        for standing in disputes:  # to ask for more than all that there is says so
+        for standing in disputes:  # a pull from the owner's current version reports the dispute
             self._send(self.membership.others[standing[0]].member, Pull((standing,)))
         for part in (self._encounters, self._detector, self._exchange):
             sends, part.sends = part.sends, []

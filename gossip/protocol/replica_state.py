@@ -1,4 +1,4 @@
-"""What the parts of one replica share: its settings, what it knows, and its dice."""
+"""The state that the parts of one replica share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """One replica's state, which `hash` hashes and `lookup` answers from."""
+    """One replica's settings, membership and sets, the views derived from them, and its random generator."""
 
     config: Config
     membership: Membership

@@ -1,9 +1,9 @@
-"""All that one replica misses, in parts: records, deltas, and snapshots that share a dictionary of keys.
+"""Transfers the state that a replica lacks in small parts: records, deltas and snapshots.
 
-Cluster members hold much the same keys, so a key is sent once in an answer, and then meant by its number in it: a
-million pairs over 20,000 keys take about 4 MB rather than 36. A part is so small that making it or applying it takes a
-few milliseconds, and the receiver asks for each (`More`), so neither side is ever busy for longer, however much there
-is. A snapshot larger than a part is collected in a cell that nobody sees, and takes effect when it is complete.
+Members mostly hold the same keys, so a transfer sends each key once and then refers to it by number. A million pairs
+over 20,000 keys take about 4 MB instead of 36 MB. Building or applying a part takes at most a few milliseconds, and the
+receiver requests each part with `More`, so neither event loop is blocked for longer. A snapshot that spans several
+parts is collected in a staged cell, and becomes visible when it is complete.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Standing
 
 PART_WORK_MAX: Final = 128
-"""So much is sent, and applied, at a time: about 0.3 ms of work on either side. What waits for a turn of the loop
-waits for one or two of these."""
+"""The work in one part, about 0.3 ms on each side. Other tasks on the event loop wait for one or two parts."""
 DELTA_WORK_MAX: Final = 1024
-"""A delta is one piece, so it may be more: 2 to 3 ms, rather than all of a large set. One with 400 changes among 5,000
-keys costs 16 KB instead of 190."""
+"""The limit for a delta, which cannot be split. It may take 2 to 3 ms, because the alternative is a whole snapshot: 400
+changes among 5,000 keys cost 16 KB instead of 190 KB.
+"""
 CLAIM_WORK: Final = 8
 DELTA_WORK: Final = 4
 PIECE_WORK: Final = 4
-"""How much work these are, one pair of a snapshot being 1."""
+"""The work for each of these items, where one pair of a snapshot is 1."""
 LIVE_PER_WORK: Final = 8
 PIECE_PAIRS_MAX: Final = PART_WORK_MAX - PIECE_WORK
 KEYS_PER_TRANSFER_MAX: Final = 1 << 24
 
 
 @dataclass(slots=True)
-class _Parcel:
-    """A part in the making."""
+class _PartBuilder:
+    """A part that is being filled."""
 
     work: int = 0
     claims: list[Claim] = field(default_factory=list)
@@ -53,7 +53,7 @@ class _Parcel:
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """Some of the elements of an owner's set, which is that of this epoch and version."""
+    """Consecutive elements of a snapshot. `head` is its owner, epoch and version."""
 
     head: tuple[str, Epoch, int]
     last: bool
@@ -62,44 +62,44 @@ class _Run:
 
 
 class Outgoing:
-    """An answer being given: records, and what one misses who stands there with these owners.
+    """The sending side of a transfer: `claims`, and what a replica at the versions `have` lacks.
 
-    A part tells the state of the moment at which it is made. Who drops an answer ends it: what it was still to tell of
-    is held for it no longer.
+    Parts are built on demand, and each set is read when the transfer reaches it. Dropping this object ends the transfer
+    and unpins the keys that it had yet to send.
     """
 
     def __init__(self, held: ORSet, claims: Sequence[Claim], have: Sequence[Standing]) -> None:
         self._parts = _parts(held, claims, have)
 
     def next(self) -> Part | None:
-        """The next part; None after the last."""
+        """Return the next part, or None after the last."""
         return next(self._parts, None)
 
 
-# These know nothing of the answer itself, or it would not end before the garbage is collected.
+# These generators must not refer to the `Outgoing`. A cycle would keep a dropped transfer alive until the next GC.
 
 
 def _parts(held: ORSet, claims: Sequence[Claim], have: Sequence[Standing]) -> Iterator[Part]:
-    number, parcel = 1, _Parcel()
+    number, builder = 1, _PartBuilder()
     numbers: dict[bytes, int] = {}
-    for work, put in _contents(held, claims, have):
-        if parcel.work and parcel.work + work > PART_WORK_MAX:
-            yield parcel.part(number, last=False)
-            number, parcel = number + 1, _Parcel()
-        parcel.work += work
-        if isinstance(put, _Run):
-            parcel.pieces.append(_piece(put, numbers, parcel.keys))
-        elif isinstance(put, tuple):
-            parcel.claims.extend(put)
+    for work, item in _contents(held, claims, have):
+        if builder.work and builder.work + work > PART_WORK_MAX:
+            yield builder.part(number, last=False)
+            number, builder = number + 1, _PartBuilder()
+        builder.work += work
+        if isinstance(item, _Run):
+            builder.pieces.append(_piece(item, numbers, builder.keys))
+        elif isinstance(item, tuple):
+            builder.claims.extend(item)
         else:
-            parcel.deltas.append(put)
-    yield parcel.part(number, last=True)
+            builder.deltas.append(item)
+    yield builder.part(number, last=True)
 
 
 def _contents(
     held: ORSet, claims: Sequence[Claim], have: Sequence[Standing]
 ) -> Iterator[tuple[int, tuple[Claim, ...] | Delta | _Run]]:
-    """What is to be sent, in pieces of bounded work, each made when the one before is sent."""
+    """Lazily yield the items of a transfer, each with the work that it takes."""
     for claim in claims:
         yield CLAIM_WORK, (claim,)
     for owner, epoch, after in have:
@@ -113,7 +113,7 @@ def _contents(
             if not isinstance(delta, Snapshot) and work <= DELTA_WORK_MAX:
                 yield work, delta
                 continue
-        # What changes from now on is not in it, however long it takes to send.
+        # Copy the arrays, so that later changes do not affect this snapshot.
         head, sequences, identities = (owner, cell.epoch, cell.version), cell.sequences[:], cell.identities[:]
         with held.index.pinned():
             for start in range(0, max(1, len(sequences)), PIECE_PAIRS_MAX):
@@ -135,22 +135,26 @@ def _piece(run: _Run, numbers: dict[bytes, int], fresh: list[bytes]) -> Piece:
 
 
 class Incoming:
-    """An answer being received. `expires` is when it is given up unless the next part comes; `whole` says that it was
-    asked for all that differs."""
+    """The receiving side of a transfer.
+
+    It is abandoned at `expires` unless another part arrives. `whole` means that it covers all differences.
+    """
 
     def __init__(self, source: str, held: ORSet, expires: float, *, whole: bool = True) -> None:
         self.source = source
         self.expires = expires
         self.whole = whole
-        self._held = held
+        self._sets = held
         self._number = 0
         self._keys: list[bytes] = []
         self._owner = ""
         self._cell: Cell | None = None
 
     def take(self, part: Part) -> list[tuple[str, Cell]] | None:
-        """The cells that this part completes, to be installed or abandoned; None when it does not continue the answer,
-        or contradicts itself: nothing more of it can be used."""
+        """Apply a part, and return the cells that it completes. The caller must install or abandon them.
+
+        Return None if the part is out of sequence or inconsistent, which makes the rest of the transfer useless.
+        """
         self._number += 1
         self._keys += part.keys
         if part.number != self._number or len(self._keys) > KEYS_PER_TRANSFER_MAX:
@@ -167,14 +171,14 @@ class Incoming:
         return complete
 
     def abandon(self) -> None:
-        """The rest will not come."""
+        """Release the incomplete cell, because the rest of the transfer will not arrive."""
         self._drop(())
 
     def _cell_for(self, piece: Piece) -> Cell | None:
-        """The cell that a piece belongs to: a new one, or the one that is not complete yet."""
+        """Return the staged cell for a piece, or None if the piece does not continue the incomplete snapshot."""
         if self._cell is None:
             self._owner = piece.owner
-            self._cell = self._held.stage(piece.epoch, piece.version)
+            self._cell = self._sets.stage(piece.epoch, piece.version)
         same = (self._owner, self._cell.epoch, self._cell.version) == (piece.owner, piece.epoch, piece.version)
         return self._cell if same else None
 
@@ -189,9 +193,9 @@ class Incoming:
 
     def _drop(self, complete: Iterable[tuple[str, Cell]]) -> None:
         for _, cell in complete:
-            self._held.abandon(cell)
+            self._sets.abandon(cell)
         if self._cell is not None:
-            self._held.abandon(self._cell)
+            self._sets.abandon(self._cell)
             self._cell = None
 
 

@@ -1,12 +1,12 @@
-"""When members do what they do again and again: all at the same moments, by the clock that their machines share.
+"""Aligns periodic work to multiples of its period, so that all members do it at the same wall-clock time.
 
-What several members say at once wakes each listener once, and to wake costs more than to listen. Nothing depends on it:
-where a machine's clock is wrong, its heartbeats wake the others once more.
+Heartbeats that arrive together wake the receiver once, and waking costs more than handling them. Correctness does not
+depend on this: a machine with a wrong clock only causes extra wake-ups.
 """
 
 from __future__ import annotations
 
 
 def next_tick(now: float, period_s: float) -> float:
-    """The multiple of a period that comes next, or the one after it when that is less than half a period away."""
+    """Return the next multiple of `period_s` that is at least half a period after `now`."""
     return now + 1.5 * period_s - (now + period_s / 2) % period_s

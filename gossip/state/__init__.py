@@ -1,4 +1,4 @@
-"""The replicated state: each owner's set, the index of holders, the members. Pure."""
+"""The replicated state: the OR-set, the index of holders, and the membership. These modules do no I/O."""
 
 from typing import TYPE_CHECKING
 

@@ -1,9 +1,10 @@
-"""One owner's set at one replica, as parallel arrays; and the hash of the keys that an epoch begins with.
+"""Stores one replica's copy of one owner's set, called a cell, as parallel arrays.
 
-A cell's elements stand in the index too (`gossip.state.index`), under the cell's slot; both are changed together here.
+Each element is also in the inverted index (`gossip.state.index`) under the cell's slot, and a cell updates both. This
+module also computes the base of an epoch, which is the sorted list of the keys that the epoch starts with.
 
-Invariants: sequence numbers ascend and lie within 1 to version; keys are distinct; `audit` is the exclusive or of the
-audit hashes of all keys.
+Invariants: sequence numbers ascend and lie between 1 and `version`, keys are distinct, and `audit` is the XOR of the
+keys' audit hashes.
 """
 
 from __future__ import annotations
@@ -27,16 +28,15 @@ BASE_HASH_BYTES: Final = 16
 KEY_BYTES_MAX: Final = 1024
 SORTED_KEYS: Final = 2048
 NUMBERED_KEYS: Final = 1024
-"""So many keys are sorted, or put in their place among all, at a time: about 1 ms of work."""
+"""The number of keys sorted, or merged and numbered, in one step of about 1 ms."""
 CHANGED_MAX: Final = 1024
-"""So many elements are removed, or kept where most go, in one call: some milliseconds."""
+"""The most elements that one call removes, or copies if most are removed. This takes a few milliseconds."""
 _T = TypeVar("_T")
 _LENGTHS: Final = [length.to_bytes(2) for length in range(KEY_BYTES_MAX + 1)]
 
 
 class Base(NamedTuple):
-    """What an epoch begins with: the numbers from 1 on, the ids of the keys in the order of the keys, and a hash of
-    these."""
+    """The initial elements of an epoch: sequence numbers from 1, key ids in key order, and a hash of the keys."""
 
     sequences: array[int]
     identities: array[int]
@@ -44,7 +44,7 @@ class Base(NamedTuple):
 
 
 class Cell:
-    """Sequence numbers, ascending, and the key ids of the index, in arrays; 8 bytes an element."""
+    """The elements of one set, as ascending sequence numbers and key ids. An element takes 8 bytes."""
 
     __slots__ = ("_index", "audit", "epoch", "identities", "sequences", "slot", "version")
 
@@ -58,8 +58,7 @@ class Cell:
         self.audit = 0
 
     def extend(self, sequences: Sequence[int], keys: Sequence[bytes]) -> bool:
-        """Add elements above all others, ascending; False when one of the keys is there already: it and those after it
-        are not added."""
+        """Append elements with higher, ascending sequence numbers. At a duplicate key, stop and return False."""
         identities = self._index.insert(self.slot, keys)
         self.sequences.extend(sequences[: len(identities)])
         self.identities.extend(identities)
@@ -67,7 +66,7 @@ class Cell:
         return len(identities) == len(keys)
 
     def find(self, sequences: Iterable[int]) -> list[int]:
-        """The positions of those elements that are there; the numbers ascend."""
+        """Return the positions of those ascending sequence numbers that are present."""
         held, positions, position = self.sequences, [], 0
         for sequence in sequences:
             position = bisect_left(held, sequence, position)
@@ -78,12 +77,11 @@ class Cell:
         return positions
 
     def displaced(self, after: int, live: int) -> int:
-        """How many elements move when so many of those up to a number live: those that go, or those that stay, if these
-        are fewer."""
+        """Return the work to keep only `live` of the elements up to `after`: the smaller of kept and removed."""
         return min(live, bisect_right(self.sequences, after) - live)
 
     def delete(self, positions: Sequence[int]) -> None:
-        """Remove the elements at some positions, which ascend."""
+        """Remove the elements at these ascending positions."""
         identities = [self.identities[position] for position in positions]
         self.audit ^= self._index.audit(identities)
         for identity in identities:
@@ -92,8 +90,10 @@ class Cell:
         _delete(self.identities, positions)
 
     def only(self, positions: Sequence[int]) -> Cell:
-        """A cell of the elements at some positions, which ascend: this one without the others, or a new one if these
-        are fewer."""
+        """Return a cell with only the elements at these ascending positions.
+
+        It is this cell if at least half of them remain. Otherwise it is a new cell, which is cheaper.
+        """
         if 2 * len(positions) >= len(self.sequences):
             ends = pairwise((-1, *positions, len(self.sequences)))
             self.delete([position for before, after in ends for position in range(before + 1, after)])
@@ -104,8 +104,10 @@ class Cell:
         return cell
 
     def in_order(self) -> Generator[None, None, Base]:
-        """The base of an epoch that begins with these keys; in steps of about 1 ms, one if they are few. It means
-        nothing when the cell changes between the steps."""
+        """Compute the base of an epoch that starts with this cell's keys, in steps of about 1 ms.
+
+        The result is invalid if the cell changes between the steps.
+        """
         unsorted, many = self.identities[:], len(self.identities) > NUMBERED_KEYS
         runs = []
         for start in range(0, len(unsorted), SORTED_KEYS):
@@ -124,13 +126,13 @@ class Cell:
         return base._replace(hash=hashed.digest())
 
     def renumber(self, base: Base, epoch: Epoch) -> None:
-        """Enter an epoch that begins with the keys that are there. The index stays as it is."""
+        """Move the cell to a new epoch that starts with its current keys. The index does not change."""
         assert len(base.sequences) == len(self.sequences)
         self.sequences, self.identities = base.sequences, base.identities
         self.epoch, self.version = epoch, len(base.sequences)
 
     def shrink(self, elements: int) -> None:
-        """Take the last elements out of the index, at most so many. What remains is no state of the owner's."""
+        """Remove up to `elements` elements from the end, to dispose of a dropped cell in steps."""
         start = max(0, len(self.sequences) - elements)
         for identity in self.identities[start:]:
             self._index.discard(self.slot, identity)
@@ -138,16 +140,16 @@ class Cell:
         del self.identities[start:]
 
     def release(self) -> None:
-        """Give the slot back; the cell is empty, and is not used any more."""
+        """Return the slot of this empty cell to the index. The cell must not be used afterwards."""
         assert not self.sequences
         self._index.release_slot(self.slot)
 
     def elements(self, start: int = 0) -> tuple[Addition, ...]:
-        """The numbers and keys of the elements from that position on."""
+        """Return the sequence number and key of each element from position `start` on."""
         return tuple(zip(self.sequences[start:], self._index.keys(self.identities[start:]), strict=True))
 
     def check(self) -> None:
-        """Assert the invariants; linear in the number of elements."""
+        """Assert the invariants, in time linear in the number of elements."""
         numbers = list(self.sequences)
         assert numbers == sorted(set(numbers)), "I1: sequence numbers ascend"
         assert not numbers or 1 <= numbers[0] <= numbers[-1] <= self.version, "I1: within 1 to version"
@@ -159,7 +161,7 @@ class Cell:
 
 
 def _delete(numbers: array[int], positions: Sequence[int]) -> None:
-    """Close the gaps in one pass: each deletion by itself would move half of all."""
+    """Delete the items at these ascending positions in one pass. Separate deletions would each move half the array."""
     end = positions[0] if positions else len(numbers)
     with memoryview(numbers) as view:
         for position, following in pairwise((*positions, len(numbers))):
@@ -169,18 +171,18 @@ def _delete(numbers: array[int], positions: Sequence[int]) -> None:
     del numbers[end:]
 
 
-def _drained(things: list[_T]) -> Iterator[_T]:
-    """Take the things from the last to the first; to let go of very many at once takes long."""
-    while things:
-        yield things.pop()
+def _drained(items: list[_T]) -> Iterator[_T]:
+    """Pop the items from last to first. Freeing a long list at once would block the event loop."""
+    while items:
+        yield items.pop()
 
 
 def base_hash() -> hashlib.blake2b:
-    """A hash to be fed with the sorted keys of a base, `framed`."""
+    """Return a new hash object for the `framed` sorted keys of a base."""
     return hashlib.blake2b(digest_size=BASE_HASH_BYTES, person=b"gossip/base")
 
 
 def framed(keys: Sequence[bytes]) -> bytes:
-    """The keys one after another, each preceded by its length, so that no two lists look alike."""
+    """Concatenate the keys with length prefixes, so that different lists never give the same bytes."""
     lengths = map(_LENGTHS.__getitem__, map(len, keys))
     return b"".join(chain.from_iterable(zip(lengths, keys, strict=True)))

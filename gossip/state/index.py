@@ -1,15 +1,13 @@
-"""Which members hold a key: the inverted index, compact enough for a million pairs.
+"""The inverted index from a key to its holders, compact enough for a million pairs.
 
-It is not the replicated data itself (`gossip.state.or_set`) and knows no names: a member is a *slot*, a small number
-that is given back when the member is forgotten. A key is stored once and meant by its *id* everywhere else.
+The index is derived from the replicated sets (`gossip.state.or_set`). It identifies a holder by a *slot*, a small
+integer that is reused after its cell is dropped. Each key is stored once, and referred to elsewhere by its *id*.
 
-The cost: about 4 bytes for the pair here and 8 in the member's own arrays (`gossip.state.or_set.Cell`), together
-`PAIR_BYTES`; and about 180 bytes for each distinct key (`KEY_BYTES`), nearly all of it CPython's bytes object and
-dictionary entry. A key's audit hash is kept beside it, since hashing is most of what it would take to note one more
-holder.
+A (key, holder) pair takes about 4 bytes here and 8 in the holder's cell, together `PAIR_BYTES`. A distinct key takes
+about 180 bytes (`KEY_BYTES`), mostly for CPython's bytes object and dictionary entry. Each key's audit hash is cached,
+because hashing would be most of the cost of adding a holder.
 
-Invariants: the holders of a key are distinct and ascending; a key without a holder does not exist; a free id stands
-for no key.
+Invariants: a key's slots are distinct and ascending, every key has a holder, and a free id has no key.
 """
 
 from __future__ import annotations
@@ -27,15 +25,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
 SLOTS_MAX: Final = 1 << 16
-"""Slots are unsigned 16-bit numbers; the limit on members (`gossip.state.membership.MEMBERS_MAX`) lies far below."""
+"""Slots are unsigned 16-bit numbers. That is far more than `gossip.state.membership.MEMBERS_MAX`."""
 PAIR_BYTES: Final = 12
 KEY_BYTES: Final = 180
 
 
 class Index:
-    """Holders by key, and keys by group.
+    """Maps keys to their holders, and groups to their keys.
 
-    `group_of` maps a key to the group it is listed under, or to None; it must always give the same answer.
+    `group_of` returns the group of a key, or None. It must be deterministic.
     """
 
     def __init__(self, group_of: Callable[[bytes], bytes | None]) -> None:
@@ -44,18 +42,18 @@ class Index:
         self._ids: dict[bytes, int] = {}
         self._keys: list[bytes] = []
         self._audits: array[int] = array("Q")
-        # A lone holder, the most common case by far in small clusters, is the bare number.
+        # A single holder, by far the most common case in small clusters, is stored as a plain integer.
         self._holders: list[int | array[int]] = []
         self._free_ids: list[int] = []
         self._pins = 0
         self._pinned_ids: list[int] = []
-        """Of keys that went while somebody read ids; they are to be freed when nobody does any more."""
+        """The ids of keys that were removed while the index was pinned. `sweep` frees them later."""
         self._free_slots: list[int] = []
         self.slots_claimed = 0
         self._groups: dict[bytes, dict[int, None]] = {}
         self._grown_at: dict[bytes, int] = {}  # `group_changes` when a group last got a key; the latest comes last
         self.group_changes = 0
-        """Grows whenever a key comes to a group or goes from it."""
+        """A counter that grows whenever a group gains or loses a key."""
 
     def __len__(self) -> int:
         """The number of distinct keys."""
@@ -63,11 +61,11 @@ class Index:
 
     @property
     def bytes_about(self) -> int:
-        """About how much memory the index and the members' cells take."""
+        """An estimate of the memory of the index and all cells."""
         return PAIR_BYTES * self.pairs + KEY_BYTES * len(self)
 
     def claim_slot(self) -> int:
-        """A slot that nobody uses."""
+        """Allocate an unused slot."""
         if self._free_slots:
             return self._free_slots.pop()
         assert self.slots_claimed < SLOTS_MAX
@@ -75,26 +73,25 @@ class Index:
         return self.slots_claimed - 1
 
     def release_slot(self, slot: int) -> None:
-        """Give a slot back; it holds nothing any more."""
+        """Free a slot that no longer holds any key."""
         self._free_slots.append(slot)
 
     def keys(self, identities: Iterable[int]) -> list[bytes]:
-        """The keys that some ids stand for."""
+        """Return the keys with these ids."""
         return list(map(self._keys.__getitem__, identities))
 
     def beginning_with(self, prefix: bytes, identities: range) -> list[bytes]:
-        """The keys that begin so, of those that some ids in a row stand for."""
+        """Return the keys that start with `prefix`, among those with ids in a range."""
         return [key for key in self._keys[identities.start : identities.stop] if key.startswith(prefix)]
 
     @property
     def identities_end(self) -> int:
-        """All ids are below this."""
+        """An upper bound, exclusive, of all ids."""
         return len(self._keys)
 
     @contextmanager
     def pinned(self) -> Iterator[None]:
-        """Within this every id goes on to stand for its key, also when the key goes: for who reads many, some at a
-        time. `sweep` frees such ids afterwards."""
+        """Keep the ids of removed keys valid inside this context, for a reader that works in steps."""
         self._pins += 1
         try:
             yield
@@ -102,22 +99,22 @@ class Index:
             self._pins -= 1
 
     def sweep(self, most: int) -> None:
-        """Free ids of keys that went while somebody read ids, if nobody does now; at most so many."""
+        """Free up to `most` ids of keys that were removed while pinned, unless the index is still pinned."""
         if not self._pins:
             for _ in range(min(most, len(self._pinned_ids))):
                 self._free(self._pinned_ids.pop())
 
     @property
     def swept(self) -> bool:
-        """Whether there is nothing to sweep now."""
+        """Whether `sweep` has nothing to do now."""
         return bool(self._pins) or not self._pinned_ids
 
     def audit(self, identities: Iterable[int]) -> int:
-        """The audit hash of the keys that some ids stand for."""
+        """Return the combined audit hash of the keys with these ids."""
         return reduce(xor, map(self._audits.__getitem__, identities), 0)
 
     def slots(self, key: bytes) -> Sequence[int]:
-        """The slots that hold `key`, ascending."""
+        """Return the slots that hold `key`, in ascending order."""
         identity = self._ids.get(key)
         if identity is None:
             return ()
@@ -131,19 +128,19 @@ class Index:
         return position < len(slots) and slots[position] == slot
 
     def groups(self) -> list[bytes]:
-        """All groups that a key belongs to."""
+        """Return all groups that have a key."""
         return list(self._groups)
 
     def groups_grown_since(self, changes: int) -> list[bytes]:
-        """The groups that got a key since `group_changes` had this value."""
+        """Return the groups that gained a key since `group_changes` had this value."""
         return list(takewhile(lambda group: self._grown_at[group] > changes, reversed(self._grown_at)))
 
     def keys_in_group(self, group: bytes) -> list[bytes]:
-        """The keys of a group that anybody holds, sorted."""
+        """Return the sorted keys of a group."""
         return sorted(self._keys[identity] for identity in self._groups.get(group, ()))
 
     def insert(self, slot: int, keys: Iterable[bytes]) -> list[int]:
-        """Note that `slot` holds some keys; their ids, up to the first of which that was known already."""
+        """Add `slot` as a holder of these keys, and return their ids. Stop at the first key that it already holds."""
         ids, all_holders = self._ids, self._holders
         identities: list[int] = []
         for key in keys:
@@ -166,7 +163,7 @@ class Index:
         return identities
 
     def discard(self, slot: int, identity: int) -> None:
-        """Note that `slot` no longer holds a key that it held."""
+        """Remove `slot` from the holders of a key. It must be one of them."""
         holders = self._holders[identity]
         self.pairs -= 1
         if isinstance(holders, int):
@@ -180,7 +177,7 @@ class Index:
             self._holders[identity] = holders[0]
 
     def check(self) -> None:
-        """Assert the invariants; linear in the size of the index."""
+        """Assert the invariants, in time linear in the size of the index."""
         pairs = 0
         for key, identity in self._ids.items():
             assert self._keys[identity] == key
@@ -235,5 +232,5 @@ class Index:
 
 
 def audit_of(key: bytes) -> int:
-    """The 64-bit hash of a key; the hash of a set is the exclusive or of its keys'."""
+    """Return the 64-bit audit hash of a key. The audit hash of a set is the XOR of those of its keys."""
     return int.from_bytes(hashlib.blake2b(key, digest_size=8, person=b"gossip/audit").digest())

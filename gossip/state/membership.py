@@ -1,29 +1,36 @@
-"""Who is in the cluster, and whose content may be named as a source.
+"""The member list of one replica, and the rules that decide which members are returned as holders.
 
-Each member has one *record* (`Member`), and records of one name are totally ordered by (epoch, refutation, status), so
-join is the maximum. Only the member itself raises its epoch (a restart) or its refutation (it answers an accusation);
-others may raise the status, and say who they are when they suspect (`Claim`).
+Each member has one *record* (`Member`). The records of a name are totally ordered by (epoch, refutation, status), and
+merging takes the maximum. The pair (epoch, refutation) is SWIM's incarnation number, and only the member itself raises
+it: the epoch when it restarts, and the refutation when it refutes a suspicion. Other members can only raise the status.
+A suspicion also names the member that raised it (`Claim`).
 
-*Visibility* is derived, not replicated:
+*Visibility* is derived locally and is not replicated:
 
-| record                                              | visibility                                          |
-|-----------------------------------------------------|-----------------------------------------------------|
-| ALIVE                                               | normal; last if this replica listens to it and its  |
-|                                                     | connection broke or it is silent, or if it denied   |
-|                                                     | suspicions again and again                          |
-| SUSPECT                                             | last                                                |
-| DOWN, from others, for less than 3 s and while this | last: it may be alive and deny it                   |
-| replica would not have said so itself               |                                                     |
-| DOWN, in a mass failure, for less than 60 s         | last: it is more likely that this node is cut off   |
-| DOWN otherwise, LEFT                                | hidden; its content stays, so this costs no traffic |
+| record                                               | visibility                                              |
+|------------------------------------------------------|---------------------------------------------------------|
+| ALIVE                                                | normal                                                  |
+| ALIVE, but an unresponsive or disconnected neighbour | last                                                    |
+| ALIVE, but it has to refute again and again          | last                                                    |
+| SUSPECT                                              | last                                                    |
+| DOWN by gossip, for up to 3 s or until this          | last, because it may still refute                       |
+| replica's own suspicion expires                      |                                                         |
+| DOWN in a mass failure, for up to 60 s               | last, because this node is more likely the one cut off  |
+| DOWN otherwise, or LEFT                              | hidden; its keys are kept, so a return costs no traffic |
 
-*Forgetting.* The content of a member that is gone is dropped after ten minutes, and its record after `forget_s`. No
-ghosts: (R1) a record of somebody unknown who is gone is ignored, (R2) a record that has been gone for half of
-`forget_s` is told to nobody, (R3) who met nobody for as long forgets everything, (R4) newcomers are probed first.
-All of this by a local clock that never jumps and goes on while the machine sleeps; clocks are never compared.
+A member that is DOWN or LEFT is *gone*. Its keys are dropped after ten minutes, and its record after `forget_s`. Four
+rules keep a forgotten member from reappearing:
 
-Invariants: this node is never among the others; a record never falls in the order; there are at most `MEMBERS_MAX`.
-Source: SWIM (Das, Gupta, Motivala 2002), and memberlist and foca, which implement it.
+- R1: a DOWN or LEFT record of an unknown member is ignored.
+- R2: a member that has been gone for half of `forget_s` is no longer gossiped about.
+- R3: a node that has been isolated for half of `forget_s` forgets all members.
+- R4: newly learned members are probed first.
+
+All times come from a local clock that never jumps and advances during sleep. Clocks of different nodes are never
+compared.
+
+Invariants: this node is never in `others`, a record never moves down in the order, and there are at most `MEMBERS_MAX`
+members. Sources: SWIM (Das, Gupta, Motivala 2002), and its implementations memberlist and foca.
 """
 
 from __future__ import annotations
@@ -43,39 +50,42 @@ if TYPE_CHECKING:
     from gossip.state.or_set import Epoch
 
 PROTOCOL: Final = 1
-"""What this replica speaks. It also understands the one before, when there is one."""
+"""The protocol version of this release. A replica also understands the previous version, if there is one."""
 
 MEMBERS_MAX: Final = 10_000
 NAMES_KEPT: Final = 16_384
-"""Names of which is remembered what follows from them: more than there may be members."""
+"""The size of the caches of values computed from member names. It exceeds `MEMBERS_MAX`."""
 REFUTATION_MAX: Final = 2**32 - 1
 
 GRACE_S: Final = 3.0
-"""A member that others call DOWN has so long to deny it before it is hidden. When a parted cluster meets again, each
-side has called the other's healthy members DOWN; none of them is ever hidden on its own side."""
+"""The time that a member gets to refute a gossiped DOWN before it is hidden. When a partition heals, each side has
+declared the other side's members DOWN. This grace period keeps them from being hidden on their own side.
+"""
 MASS_WINDOW_S: Final = 10.0
 MASS_SHARE: Final = 0.3
 MASS_MEMBERS_MIN: Final = 3
-"""A mass failure: more than this share of the members, and at least so many, go DOWN within the window. One of two and
-one of three are no mass."""
+"""In a mass failure, more than this share of the members, and at least this many, go DOWN within the window. The
+minimum keeps one failure among two or three members from counting.
+"""
 MASS_GRACE_S: Final = 60.0
 JUDGED_MAX: Final = 1000
-"""So many that are gone are hidden at a time: 1 to 2 ms of work."""
+"""The most members hidden in one step, which takes 1 to 2 ms."""
 DENIALS: Final = 3
 DENIED_S: Final = 45.0
-"""Who denies so many suspicions, each within this time of the one before, speaks but cannot be reached, as behind a
-firewall. It is ranked last until it had nothing to deny for as long: less than a minute after it can be reached again.
-Those who look whether it still cannot (`failure_detector.UNREACHABLE_S`) take up to 40 s when they are not well."""
+"""A member that refutes `DENIALS` suspicions, each within `DENIED_S` of the previous one, can send but not receive, for
+example behind a firewall. It is ranked last until `DENIED_S` after its last refutation, so it recovers within a minute.
+The time exceeds the 40 s that an unhealthy prober can take to suspect it again (see `failure_detector.UNREACHABLE_S`).
+"""
 DROP_S: Final = 600.0
-"""The content of a member that is gone is kept for so long: it returns without sending it again."""
+"""How long the keys of a gone member are kept. If it returns within this time, it need not send them again."""
 
 RELINK_S: Final = 10.0
 RELINK_S_MAX: Final = 60.0
-"""A silent member's connection is opened anew, each time after twice as long a silence, within these bounds."""
+"""The bounds of the exponential backoff with which the subscription to an unresponsive neighbour is reopened."""
 
 
 class Status(IntEnum):
-    """What a record says of its member; in the order in which one statement overrides another."""
+    """A member's state, as in SWIM. Within one incarnation, a higher status overrides a lower one."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -84,7 +94,7 @@ class Status(IntEnum):
 
 
 class Visibility(IntEnum):
-    """How this replica treats a member's content."""
+    """How this replica treats a member in queries: normally, ranked after all others, or left out."""
 
     NORMAL = 0
     LAST = 1
@@ -93,11 +103,10 @@ class Visibility(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member's record: what it says of itself, and what is said of it.
+    """A member's record: its own description of itself, and its status.
 
-    `address` is where it is reached, an IP address or a host name; `attributes` mean nothing to gossip; `server_key`
-    is the public key with which its sockets listen (32 bytes, or none without a secret); `protocol` is the version that
-    it speaks.
+    `address` is an IP address or a host name. `attributes` are the application's metadata. `server_key` is the public
+    key of its sockets: 32 bytes, or empty without a secret. `protocol` is the newest version that it supports.
     """
 
     name: str
@@ -114,16 +123,16 @@ class Member:
 
     @property
     def rank(self) -> tuple[Epoch, int, Status]:
-        """Its place in the total order of the records of this name."""
+        """The record's position in the total order of the records with this name."""
         return (self.epoch, self.refutation, self.status)
 
     @property
     def life(self) -> tuple[Epoch, int]:
-        """What only the member itself raises."""
+        """SWIM's incarnation number, which only the member itself raises."""
         return (self.epoch, self.refutation)
 
     def address_for(self, other: Member) -> str:
-        """Where `other` reaches it: at an address of a kind that it has itself, if there is one."""
+        """Return the address at which `other` can reach this member, preferring an IP family that `other` has."""
         second = self.attributes.get(OTHER_ADDRESS)
         if not second:
             return self.address
@@ -132,13 +141,13 @@ class Member:
 
     @property
     def endpoints(self) -> tuple[str, int, int]:
-        """Where it is reached."""
+        """The member's address, publish port and router port."""
         return (self.address, self.publish_port, self.router_port)
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A record, and when it says SUSPECT, who suspects."""
+    """A gossiped record. If its status is SUSPECT, `accuser` is the member that raised the suspicion."""
 
     member: Member
     accuser: str = ""
@@ -146,13 +155,14 @@ class Claim:
 
 @dataclass(slots=True)
 class Other:
-    """Another member, as this replica sees it.
+    """Another member's record, with this replica's local state about it.
 
-    `heard_at` is when this replica heard it, or learned news of it. `linked_at` is when its connection was last opened,
-    None while this replica does not listen to it; `sequence` is the last number heard on that connection, 0 before the
-    first. `gone_at` is since when it is DOWN or LEFT, `hidden_at` from when a DOWN hides it. `corrected_at` is when it
-    was last told that a higher record of it exists. `denials` counts how often it denied a suspicion in close
-    succession, last at `denied_at`.
+    - `heard_at`: when it last sent a message, or a new incarnation of it was learned.
+    - `linked_at`: when the subscription to it was last opened, or None if it is not a neighbour.
+    - `sequence`: the number of its last publication on that subscription, or 0 before the first.
+    - `gone_at`: when it became DOWN or LEFT. `hidden_at`: when a DOWN record starts to hide it.
+    - `corrected_at`: when it was last sent a newer record of itself.
+    - `denials`: the number of its refutations in close succession. `denied_at`: the time of the last one.
     """
 
     member: Member
@@ -167,14 +177,14 @@ class Other:
     denials: int = 0
     denied_at: float = -inf
     corrected_elsewhere_at: float = -inf
-    """As `corrected_at`, at another address or key than that of its record."""
+    """Like `corrected_at`, for corrections sent to an address or key other than that of its record."""
 
 
 class Membership:
-    """All records of one replica. Times are seconds of the local clock.
+    """The member records of one replica. Times are seconds on the local clock.
 
-    `changed` are the names of those of whom something changed that lookups depend on; `reshaped` is set when the set of
-    live members changed, or what they speak. Who acts on them clears them.
+    `changed` collects the names of members whose record or visibility changed. `reshaped` is set when the set of live
+    members or one of their protocol versions changed. The code that acts on either clears it.
     """
 
     def __init__(self, config: Config, epoch: Epoch) -> None:
@@ -190,25 +200,26 @@ class Membership:
         )
         self.others: dict[str, Other] = {}
         self.gone: dict[str, Other] = {}
-        """Those of the others that are DOWN or LEFT, in the order in which they went."""
+        """The members that are DOWN or LEFT, in the order in which they became so."""
         self.linked: dict[str, Other] = {}
-        """Those of the others that this replica listens to."""
-        self._fading: dict[str, Other] = {}
-        """Those that are gone and not hidden yet."""
-        self._denying: dict[str, Other] = {}
-        """Those that denied a suspicion not long ago."""
+        """The neighbours, which are the members that this replica subscribes to."""
+        self._in_grace: dict[str, Other] = {}
+        """The members that are gone but not hidden yet."""
+        self._refuting: dict[str, Other] = {}
+        """The members that recently refuted a suspicion."""
         self.changed: dict[str, None] = {}
         self.reshaped = False
         self._silence_s = config.silence_s
         self._forget_s = config.forget_s
-        self._fell: dict[str, float] = {}
-        """When members went DOWN, for those who did so within the window of a mass failure; the latest at the end."""
-        self._mass = False
+        self._failed_at: dict[str, float] = {}
+        """When each member went DOWN, for those within the window of a mass failure, oldest first."""
+        self._mass_failure = False
 
     def learn(self, member: Member, now: float, *, witnessed: bool = False, certain_at: float = inf) -> bool:
-        """Join a record of another member; whether it is news.
+        """Merge a record of another member, and return whether it was new.
 
-        `witnessed`: this replica itself says DOWN. `certain_at`: when it would, if it suspects the member anyway.
+        `witnessed` means that this replica itself declared the member DOWN. `certain_at` is when this replica's own
+        suspicion of the member expires, if it has one.
         """
         assert member.name != self.me.name
         other = self.others.get(member.name)
@@ -222,7 +233,7 @@ class Membership:
         else:
             before, other.member = other.member, member
             if member.life > before.life:
-                # News of a life is as good as a chance to be heard: it may have moved.
+                # A new incarnation may have a new address, so restart its heartbeat timeout.
                 other.heard_at = now
                 other.disconnected = False
             if member.epoch != before.epoch:
@@ -230,41 +241,41 @@ class Membership:
             elif member.refutation > before.refutation:
                 other.denials = other.denials + 1 if now - other.denied_at <= DENIED_S else 1
                 other.denied_at = now
-                self._denying[member.name] = other
+                self._refuting[member.name] = other
             if member.protocol != before.protocol:
-                self.reshaped = True  # what all speak may be another
+                self.reshaped = True  # the common protocol version may have changed
             if (member.status >= Status.DOWN) != (before.status >= Status.DOWN):
-                self._turn(other, now)
+                self._update_gone(other, now)
             if member.status is Status.DOWN:
-                other.hidden_at = self._hiding(other, now, now if witnessed else certain_at)
+                other.hidden_at = self._record_failure(other, now, now if witnessed else certain_at)
         self.changed[member.name] = None
-        self._judge(other, now)
+        self._update_visibility(other, now)
         return True
 
     def hear(self, name: str, now: float) -> None:
-        """Note a sign of life of a known member."""
+        """Record that a known member is alive."""
         other = self.others[name]
         other.heard_at = now
         if other.disconnected or other.visibility is not Visibility.NORMAL:
             other.disconnected = False
-            self._judge(other, now)
+            self._update_visibility(other, now)
 
     def disconnected(self, name: str, now: float) -> None:
-        """Note that the connection to a member broke: it is ranked last until there is one again, or it is heard."""
+        """Rank a neighbour last because its connection broke, until it reconnects or sends a message."""
         other = self.linked.get(name)
         if other is not None:
             other.disconnected = True
-            self._judge(other, now)
+            self._update_visibility(other, now)
 
     def connected(self, name: str, now: float) -> None:
-        """Note that there is a connection to a member, perhaps again: what it says from now on comes over that."""
+        """Record that the subscription to a neighbour is connected, for the first time or again."""
         other = self.linked.get(name)
         if other is not None:
             other.disconnected = False
-            self._judge(other, now)
+            self._update_visibility(other, now)
 
     def link(self, name: str, now: float) -> Member:
-        """This replica listens to a member from now on, or anew; it has a moment to be heard."""
+        """Make a member a neighbour or restart its subscription, with a fresh heartbeat timeout. Return its record."""
         other = self.linked[name] = self.others[name]
         other.linked_at = other.heard_at = now
         other.sequence = 0
@@ -272,35 +283,35 @@ class Membership:
         return other.member
 
     def unlink(self, name: str, now: float) -> None:
-        """This replica does not listen to a member any more, and does not judge it by what it hears."""
+        """Remove a member from the neighbours. Missing heartbeats no longer affect its visibility."""
         other = self.linked.pop(name)
         other.linked_at = None
         other.disconnected = False
-        self._judge(other, now)
+        self._update_visibility(other, now)
 
     def revise(self, now: float) -> bool:
-        """Judge by the time those that time can change; whether some are left, since they are very many."""
+        """Update the visibilities that depend on time. Return True if some are left for another call."""
         for other in self.linked.values():
-            self._judge(other, now)
-        for name, other in list(self._denying.items()):
+            self._update_visibility(other, now)
+        for name, other in list(self._refuting.items()):
             if now - other.denied_at > DENIED_S:
-                del self._denying[name]
-                self._judge(other, now)
-        due = [other for other in self._fading.values() if now >= other.hidden_at]
+                del self._refuting[name]
+                self._update_visibility(other, now)
+        due = [other for other in self._in_grace.values() if now >= other.hidden_at]
         for other in due[:JUDGED_MAX]:
-            self._judge(other, now)
+            self._update_visibility(other, now)
         return len(due) > JUDGED_MAX
 
     def silent(self, other: Other, now: float) -> bool:
-        """Whether a member that this replica listens to owes it a sign of life."""
+        """Return whether a neighbour is disconnected, or its heartbeat is overdue."""
         return other.disconnected or now - other.heard_at > self._silence_s
 
     def unreachable(self, other: Other, now: float) -> bool:
-        """Whether a member speaks, but is found silent again and again."""
+        """Return whether a member keeps refuting suspicions, which means that it can send but not receive."""
         return other.denials >= DENIALS and now - other.denied_at <= DENIED_S
 
     def relink(self, now: float) -> list[Member]:
-        """The silent members whose connection is to be opened anew now."""
+        """Return the unresponsive neighbours whose subscription should be reopened now."""
         silent = []
         for other in self.linked.values():
             assert other.linked_at is not None
@@ -312,54 +323,56 @@ class Membership:
         return silent
 
     def excuse(self, pause_s: float, now: float) -> None:
-        """This process itself slept until now: nobody is to blame for the silence meanwhile."""
+        """Extend the heartbeat timeouts of all neighbours, because this process was paused for `pause_s`."""
         for other in self.linked.values():
             other.heard_at = min(other.heard_at + pause_s, now)
 
     def refute(self, accusation: Member) -> None:
-        """Answer what is said of this node in its present epoch by a higher record."""
+        """Raise this node's incarnation above that of a record of it from the current epoch."""
         assert accusation.epoch == self.me.epoch
         self.me = replace(self.me, refutation=max(self.me.refutation, accusation.refutation) + 1)
 
     def live(self) -> list[str]:
-        """The names of the others that are below DOWN."""
+        """Return the names of the other members that are ALIVE or SUSPECT."""
         return [name for name in self.others if name not in self.gone]
 
     def told(self, name: str, now: float) -> bool:
-        """Whether this replica tells others the record of this name (R2)."""
+        """Return whether this replica still gossips the record of this name (R2)."""
         other = self.gone.get(name)
         return other is None or now - other.gone_at < self._forget_s / 2
 
     def dropped(self, now: float) -> list[str]:
-        """The names of those whose content is to be dropped."""
+        """Return the names of the gone members whose keys should be dropped."""
         return self._gone_for(min(DROP_S, self._forget_s / 2), now)
 
     def expired(self, now: float) -> list[str]:
-        """The names of those to be forgotten."""
+        """Return the names of the gone members whose records should be dropped."""
         return self._gone_for(self._forget_s, now)
 
     def crowding(self) -> str | None:
-        """Who is to be forgotten before another member can be learned of: the longest gone. None while there is room,
-        and when all are there."""
+        """Return the member to evict from a full list, which is the one gone longest.
+
+        Return None if the list is not full, or if no member can be evicted.
+        """
         if len(self.others) + 1 < MEMBERS_MAX:
             return None
         return next((name for name in self.gone if name not in self.linked), None)
 
     def forget(self, name: str) -> None:
-        """Drop a record of a member that this replica does not listen to."""
+        """Drop the record of a member that is not a neighbour."""
         assert name not in self.linked
         del self.others[name]
         self.gone.pop(name, None)
-        self._fading.pop(name, None)
-        self._denying.pop(name, None)
-        self._fell.pop(name, None)
+        self._in_grace.pop(name, None)
+        self._refuting.pop(name, None)
+        self._failed_at.pop(name, None)
         self.changed[name] = None
         self.reshaped = True
 
     def protocol(self) -> int:
-        """What all live members speak, this one included: only what that version has may be said.
+        """Return the newest protocol version that this node and all live members support.
 
-        Who knows nobody speaks the oldest that it understands, since the one that it asks to be let in may speak that.
+        A node without members uses the oldest version that it understands, because its seed may support no newer one.
         """
         live = (other.member.protocol for name, other in self.others.items() if name not in self.gone)
         return min(self.me.protocol, min(live, default=max(1, self.me.protocol - 1)))
@@ -372,16 +385,16 @@ class Membership:
         assert self.gone.keys() == {n for n, other in self.others.items() if other.member.status >= Status.DOWN}
         assert self.linked.keys() == {n for n, other in self.others.items() if other.linked_at is not None}
         assert all(other.visibility is not Visibility.NORMAL for other in self.gone.values())
-        assert self._fading.keys() == {n for n, o in self.gone.items() if o.visibility is not Visibility.HIDDEN}
-        went = [other.gone_at for other in self.gone.values()]
-        assert went == sorted(went)
+        assert self._in_grace.keys() == {n for n, o in self.gone.items() if o.visibility is not Visibility.HIDDEN}
+        times = [other.gone_at for other in self.gone.values()]
+        assert times == sorted(times)
 
     def _gone_for(self, duration_s: float, now: float) -> list[str]:
-        """The names of those that went so long ago."""
+        """Return the names of the members that have been gone for at least `duration_s`."""
         return [name for name, _ in takewhile(lambda item: now - item[1].gone_at >= duration_s, self.gone.items())]
 
-    def _turn(self, other: Other, now: float) -> None:
-        """A member went, or came back."""
+    def _update_gone(self, other: Other, now: float) -> None:
+        """Update `gone` after a member became DOWN or LEFT, or came back."""
         self.reshaped = True
         if other.member.status >= Status.DOWN:
             other.gone_at = now
@@ -389,35 +402,35 @@ class Membership:
         else:
             other.gone_at = other.hidden_at = inf
             del self.gone[other.member.name]
-            self._fell.pop(other.member.name, None)
+            self._failed_at.pop(other.member.name, None)
 
-    def _hiding(self, other: Other, now: float, certain_at: float) -> float:
-        """From when a member that is DOWN now is hidden."""
-        self._fell.pop(other.member.name, None)
-        self._fell[other.member.name] = now
-        for name in list(takewhile(lambda name: now - self._fell[name] >= MASS_WINDOW_S, self._fell)):
-            del self._fell[name]
-        fell, live = len(self._fell), len(self.others) + 1 - len(self.gone)
-        if fell < MASS_MEMBERS_MIN or fell <= MASS_SHARE * (fell + live):
-            self._mass = False
+    def _record_failure(self, other: Other, now: float, certain_at: float) -> float:
+        """Record that a member went DOWN, and return when to hide it. A mass failure extends the grace period."""
+        self._failed_at.pop(other.member.name, None)
+        self._failed_at[other.member.name] = now
+        for name in list(takewhile(lambda name: now - self._failed_at[name] >= MASS_WINDOW_S, self._failed_at)):
+            del self._failed_at[name]
+        failed, live = len(self._failed_at), len(self.others) + 1 - len(self.gone)
+        if failed < MASS_MEMBERS_MIN or failed <= MASS_SHARE * (failed + live):
+            self._mass_failure = False
             return min(now + GRACE_S, max(now, certain_at))
-        if not self._mass:
-            self._mass = True
-            for name, at in self._fell.items():
-                fallen = self.others[name]
-                fallen.hidden_at = at + MASS_GRACE_S
-                if fallen.visibility is Visibility.HIDDEN:  # the others are ranked last, as before
-                    self._judge(fallen, now)
+        if not self._mass_failure:
+            self._mass_failure = True
+            for name, at in self._failed_at.items():
+                earlier = self.others[name]
+                earlier.hidden_at = at + MASS_GRACE_S
+                if earlier.visibility is Visibility.HIDDEN:  # the others are still ranked last
+                    self._update_visibility(earlier, now)
         return now + MASS_GRACE_S
 
-    def _judge(self, other: Other, now: float) -> None:
+    def _update_visibility(self, other: Other, now: float) -> None:
         before, other.visibility = other.visibility, self._visibility(other, now)
         if before is not other.visibility:
             self.changed[other.member.name] = None
         if other.gone_at < inf and other.visibility is not Visibility.HIDDEN:
-            self._fading[other.member.name] = other
-        elif self._fading:
-            self._fading.pop(other.member.name, None)
+            self._in_grace[other.member.name] = other
+        elif self._in_grace:
+            self._in_grace.pop(other.member.name, None)
 
     def _visibility(self, other: Other, now: float) -> Visibility:
         status = other.member.status

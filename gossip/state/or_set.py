@@ -1,28 +1,34 @@
-"""The replicated set: an OR-set in which every element is written by its owner alone.
+"""The replicated data type: a delta-state OR-set in which each element has a single writer.
 
-An element is (key, owner). Because only the owner adds and removes its elements, one sequential process writes them
-all, and it numbers every operation, additions and removals alike: 1, 2, 3 ... So the owner's whole set is a function
-of `(epoch, version)`, the states of one owner form a chain, and *join* is "take the higher one". The causal context of
-an OR-set shrinks to that one pair: there are no tombstones and no clouds of dots, and nothing grows with history.
+An element is a pair (key, owner), and only its owner adds or removes it. The owner numbers its operations 1, 2, 3 and
+so on, both additions and removals. An element's *dot* is (owner, epoch, the sequence number of its addition). Because
+there is one writer, an owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is
+the higher one. That pair is the owner's whole causal context. There are no tombstones and no dot clouds, so nothing
+grows with history.
 
-A replica holds for each owner an exact prefix of its history. It applies only what continues that prefix; anything
-else is a gap, to be pulled. What travels:
+For each owner, a replica holds the result of an exact prefix of the owner's operations, called a *cell*. It merges only
+deltas that continue this prefix (the causal delta-merging condition). Any other delta reveals a gap, which is pulled.
+Replicas exchange four kinds of value:
 
-- `Interval`: the operations after one version up to another, for those who missed a little;
-- `LiveSet`: which of the old elements still live, and the new ones, for those who missed more than the owner logged
-  (it stands in for tombstones, at about a byte for each survivor);
-- `Snapshot`: everything; replaces what was there;
-- `Head`: the version and an audit hash, no content.
+- `Interval`: a delta interval, with the operations between two versions.
+- `LiveSet`: the surviving old dots and the new elements, for a replica that is further behind than the sender's log. It
+  replaces tombstones, at about one byte for each surviving element.
+- `Snapshot`: the full state of one owner, which replaces the cell.
+- `Head`: a version and an audit hash, without elements.
 
-A new *epoch* starts the owner's history afresh (a restart). Its first versions are the sorted keys with which the owner
-started, so one who holds the same keys from the epoch before builds the new cell by itself (`ORSet.rebase`) and nothing
-is sent.
+An owner starts a new *epoch* when it restarts, and numbers its operations from 1 again. The first operations add its
+initial keys in sorted order, and are called the *base*. A replica that has the same keys from the previous epoch can
+therefore build the new cell from the head alone (`ORSet.rebase`).
+
+Invariants, asserted by `ORSet.check` or the simulation:
+
+- I1: sequence numbers ascend and lie between 1 and the version, and the keys of a cell are distinct.
+- I2: a cell is the result of an exact prefix of its owner's operations.
+- I3: `(epoch, version)` never decreases, unless the owner is forgotten.
+- I4: the audit hash is that of the cell's keys.
 
 Sources: Bieniusa et al., "An optimized conflict-free replicated set" (arXiv 1210.3368); Almeida, Shoker, Baquero,
 "Delta state replicated data types" (arXiv 1603.01529).
-
-Invariants (I1 to I4, see `ORSet.check`): sequence numbers ascend and lie within 1 to version; keys of a cell are
-distinct; `(epoch, version)` never falls unless the owner is forgotten; the audit hash is that of the live keys.
 """
 
 from __future__ import annotations
@@ -43,38 +49,39 @@ if TYPE_CHECKING:
 
 KEYS_PER_OWNER_MAX: Final = 65_536
 OWNER_BYTES_MAX: Final = 16 * 1024 * 1024
-"""All keys of one owner together."""
+"""The limit for the total size of one owner's keys."""
 SEQUENCE_MAX: Final = 2**32 - 1
 LOG_OPERATIONS_MAX: Final = 1024
-"""How far back the owner answers with intervals. Raising it costs 100 bytes an operation on each node."""
+"""The length of the owner's operation log, from which it builds intervals. Each entry costs 100 bytes on each node."""
 CHANGED_KEYS: Final = 128
-"""So many keys are added or removed at a time where they are many; about 1 ms."""
+"""The number of keys added or removed in one step of about 1 ms."""
 SWEEP_ELEMENTS: Final = 1024
-"""So many elements of dropped cells are taken out of the index at a time; about 1 ms."""
+"""The number of elements of dropped cells removed from the index in one step of about 1 ms."""
 RETIRED_MAX: Final = 16
-"""So many dropped cells wait for that; one more is emptied at once, however long it takes."""
+"""The most dropped cells that wait to be swept. A further one is swept immediately, however long that takes."""
 
 Addition = tuple[int, bytes]
-"""A sequence number and the key that was added by it."""
+"""An element of a cell: the sequence number of its dot, and its key."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Epoch:
-    """One life of an owner. The counter survives restarts; the nonce tells two lives of one counter apart."""
+    """One run of an owner. The counter grows with each restart, and the nonce separates runs with the same counter."""
 
     counter: int
     nonce: int
 
 
 BOTTOM: Final = Epoch(0, 0)
-"""Before every epoch: nothing is known of the owner."""
+"""The epoch below all others, used for an owner of which nothing is known."""
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """The operations after version `after` up to `version`.
+    """A delta interval: the operations after version `after`, up to and including `version`.
 
-    `removals` lists every dot removed in between, also those born in between: the receiver may stand anywhere in it.
+    `removals` lists every dot removed in the interval, including dots added in it, because the receiver may be at any
+    version inside it.
     """
 
     owner: str
@@ -87,7 +94,7 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class LiveSet:
-    """`live` are the sequence numbers up to `after` that still live at `version`; `adds` are the later elements."""
+    """A delta without a log. `live` are the dots up to `after` that remain at `version`, and `adds` the later ones."""
 
     owner: str
     epoch: Epoch
@@ -99,7 +106,7 @@ class LiveSet:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The owner's whole set at `version`."""
+    """The full state of an owner's set at `version`."""
 
     owner: str
     epoch: Epoch
@@ -109,8 +116,9 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Where the owner stands: `audit` covers the live keys; the base is the sorted keys that its epoch began with.
-    Who passes on a head without having seen the base leaves it out: `base_hash` is empty.
+    """The version of an owner's set, with the audit hash of its keys and the size and hash of its epoch's base.
+
+    `base_hash` is empty if the sender forwards a head without knowing the base.
     """
 
     owner: str
@@ -125,21 +133,21 @@ Delta = Interval | LiveSet | Snapshot
 
 
 class Outcome(Enum):
-    """What became of a delta."""
+    """The result of merging a delta."""
 
     APPLIED = "applied"
     STALE = "stale"
-    """Nothing new in it: a duplicate, or late."""
+    """The delta contains nothing new. It is a duplicate, or arrived late."""
     GAP = "gap"
-    """It continues a version that this replica has not reached."""
+    """The delta starts at a version that this replica has not reached."""
     CORRUPT = "corrupt"
-    """It contradicts what is held; the owner's cell was dropped and must be pulled whole."""
+    """The delta contradicts the cell. The cell was dropped, and a snapshot must be pulled."""
     LONG = "long"
-    """To apply it would take long. Nothing was done; the whole set is to be pulled, which is taken in slices."""
+    """Merging would block for too long, so nothing changed. Pull a snapshot instead, which arrives in parts."""
 
 
 class ORSet:
-    """All cells of one replica, that of `me`, for which it writes, among them; and the index over them."""
+    """One replica of the OR-set: a cell for each owner, and the index over them. It writes only the cell of `me`."""
 
     def __init__(self, me: str, epoch: Epoch, group_of: Callable[[bytes], bytes | None]) -> None:
         self.me = me
@@ -153,10 +161,10 @@ class ORSet:
         self._staged: list[Cell] = []
         self._retired: list[Cell] = []
 
-    # What the owner does.
+    # Mutators of this node's own set.
 
     def add(self, key: bytes) -> bool:
-        """Add an element of this node's own; False when it is there already, or there is no room for it."""
+        """Add a key. Return False if it is already present or exceeds a limit."""
         full = len(self._own) >= KEYS_PER_OWNER_MAX or self._own_bytes + len(key) > OWNER_BYTES_MAX
         if key in self._own or full or not 0 < len(key) <= KEY_BYTES_MAX:
             return False
@@ -171,7 +179,7 @@ class ORSet:
         return True
 
     def add_all(self, keys: Iterable[bytes]) -> int:
-        """Add several elements, for half of what it takes to add each by itself; how many there is no room for."""
+        """Add several keys, in half the time of separate calls. Return how many were refused for exceeding a limit."""
         new = [key for key in dict.fromkeys(keys) if key not in self._own]
         size = sum(map(len, new))
         fits = len(self._own) + len(new) <= KEYS_PER_OWNER_MAX and self._own_bytes + size <= OWNER_BYTES_MAX
@@ -189,7 +197,7 @@ class ORSet:
         return 0
 
     def remove(self, key: bytes) -> bool:
-        """Remove an element of this node's own; False when it is not there."""
+        """Remove a key. Return False if it is not present."""
         sequence = self._own.pop(key, None)
         if sequence is None:
             return False
@@ -202,27 +210,27 @@ class ORSet:
         return True
 
     def holds(self, key: bytes) -> bool:
-        """Whether this node has the element."""
+        """Return whether this node's own set contains a key."""
         return key in self._own
 
     def begin(self, epoch: Epoch, former: Iterable[bytes] = ()) -> Generator[None, None, None]:
-        """Begin a new epoch of this node's own with the keys of now as its base, numbered in their sorted order.
+        """Start a new epoch of this node's set, with its current keys in sorted order as the base.
 
-        If the others hold `former` keys of the epoch before, these are the base, and what became of them meanwhile
-        follows as operations: then the others need no more than that. Unless so much became of them that all keys of
-        now are less.
+        `former` are the keys that the other replicas hold from the previous epoch. If given, they become the base and
+        the differences follow as operations, so that only those have to be sent. They are ignored if the differences
+        are too many to save anything.
 
-        In steps of about 1 ms. Nothing may be added or removed between them.
+        This runs in steps of about 1 ms. Do not add or remove keys between the steps.
         """
-        then = dict.fromkeys(former)
-        came = [key for key in self._own if key not in then]
-        went = [key for key in then if key not in self._own]
-        if not then or len(came) + len(went) > max(LOG_OPERATIONS_MAX, len(then) // 2):
+        former_keys = dict.fromkeys(former)
+        added_since = [key for key in self._own if key not in former_keys]
+        removed_since = [key for key in former_keys if key not in self._own]
+        if not former_keys or len(added_since) + len(removed_since) > max(LOG_OPERATIONS_MAX, len(former_keys) // 2):
             yield from self._begin(epoch)
             return
-        yield from self._change(came, went)
+        yield from self._change(added_since, removed_since)
         yield from self._begin(epoch)
-        yield from self._change(went, came)
+        yield from self._change(removed_since, added_since)
 
     def _change(self, removed: Iterable[bytes], added: Iterable[bytes]) -> Generator[None, None, None]:
         changes = chain(zip(repeat(self.remove), removed, strict=False), zip(repeat(self.add), added, strict=False))
@@ -247,25 +255,25 @@ class ORSet:
         self.renew(epoch)
 
     def renew(self, epoch: Epoch) -> None:
-        """Begin a new epoch of this node's own with the base, and the operations since, of the one before."""
+        """Move this node's set to a new epoch, keeping the base and the operations of the current one."""
         assert epoch >= self._own_cell.epoch
         self._own_cell.epoch = epoch
         self._bases[self.me] = (epoch, *self._bases[self.me][1:])
 
-    # What every replica does.
+    # Queries and joins, for any owner.
 
     def at(self, owner: str) -> tuple[Epoch, int]:
-        """The epoch and version that is held of an owner."""
+        """Return the epoch and version of an owner's cell: its entry in this replica's version vector."""
         cell = self.cells.get(owner)
         return (BOTTOM, 0) if cell is None else (cell.epoch, cell.version)
 
     def audit(self, owner: str) -> int:
-        """The audit hash of what is held of an owner."""
+        """Return the audit hash of an owner's cell, or 0 if there is none."""
         cell = self.cells.get(owner)
         return 0 if cell is None else cell.audit
 
     def head(self, owner: str | None = None) -> Head:
-        """Where an owner's set stands at this replica; this node's own if none is named."""
+        """Return the head of an owner's cell, by default of this node's own."""
         cell = self.cells[owner or self.me]
         epoch, size, hashed = self._bases.get(owner or self.me, (BOTTOM, 0, b""))
         if epoch != cell.epoch:
@@ -273,13 +281,13 @@ class ORSet:
         return Head(owner or self.me, cell.epoch, cell.version, cell.audit, size, hashed)
 
     def elements(self, owner: str) -> list[Addition]:
-        """The live elements of an owner, by ascending sequence number."""
+        """Return an owner's elements by ascending sequence number."""
         return list(self.cells[owner].elements()) if owner in self.cells else []
 
     def diff(self, owner: str, epoch: Epoch, after: int) -> Delta | None:
-        """What brings one who stands at `(epoch, after)` to where this replica stands; None when it is no further.
+        """Return the delta from `(epoch, after)` to this replica's version, or None if this replica is not ahead.
 
-        Any replica may answer for any owner.
+        Any replica can compute it for any owner.
         """
         cell = self.cells.get(owner)
         if cell is None or (epoch, after) >= (cell.epoch, cell.version):
@@ -294,24 +302,24 @@ class ORSet:
         return LiveSet(owner, epoch, after, cell.version, cell.elements(later), tuple(cell.sequences[:later]))
 
     def interval(self, owner: str, after: int, removals: Iterable[int]) -> Interval:
-        """The interval from `after` to where this replica stands, by one who knows all removals in between."""
+        """Return the interval from `after` to this replica's version. `removals` must be all dots removed in it."""
         cell = self.cells[owner]
         adds = cell.elements(bisect_right(cell.sequences, after))
         return Interval(owner, cell.epoch, after, cell.version, adds, tuple(sorted(removals)))
 
     def snapshot(self, owner: str) -> Snapshot | None:
-        """Everything that is held of an owner; None when nothing is known of it."""
+        """Return the full state of an owner's cell, or None if there is none."""
         cell = self.cells.get(owner)
         return Snapshot(owner, cell.epoch, cell.version, cell.elements()) if cell else None
 
     def apply(self, delta: Delta) -> Outcome:
-        """The join, for another's cell. Total: it never raises for anything that `gossip.wire.codec` lets in."""
+        """Join a delta into another owner's cell. It never raises for a delta that `gossip.wire.codec` accepts."""
         assert delta.owner != self.me
         epoch, version = self.at(delta.owner)
         if (delta.epoch, delta.version) <= (epoch, version):
             return Outcome.STALE
         if isinstance(delta, Snapshot):
-            sound = self._replace(delta)
+            consistent = self._replace(delta)
         elif delta.epoch != epoch or delta.after > version:
             return Outcome.GAP
         elif isinstance(delta, Interval):
@@ -319,22 +327,23 @@ class ORSet:
             if len(delta.removals) > CHANGED_MAX:
                 return Outcome.LONG
             cell.delete(cell.find(delta.removals))
-            sound = self._extend(cell, delta.adds)
+            consistent = self._extend(cell, delta.adds)
         elif self.cells[delta.owner].displaced(delta.after, len(delta.live)) > CHANGED_MAX:
             return Outcome.LONG
         else:
-            sound = self._apply_live_set(self.cells[delta.owner], delta)
-        if sound:
+            consistent = self._apply_live_set(self.cells[delta.owner], delta)
+        if consistent:
             self.cells[delta.owner].version = delta.version
             return Outcome.APPLIED
         self.forget(delta.owner)
         return Outcome.CORRUPT
 
     def rebase(self, head: Head) -> Generator[None, None, bool] | None:
-        """Enter the owner's new epoch without content, when its first keys are those held of an older epoch.
+        """Move a cell to its owner's new epoch without a transfer, if the new base equals the cell's keys.
 
-        None when they surely are not; otherwise steps of about 1 ms, which return whether they are (they are not, if
-        the set changes between them). In any case the base is remembered, to be shown to others.
+        Return None if that is impossible. Otherwise return a generator with steps of about 1 ms, whose result is
+        whether the cell was moved. It is not moved if it changes between the steps. In both cases the base is
+        remembered for the heads that this replica forwards.
         """
         epoch, version = self.at(head.owner)
         if not head.base_hash or head.owner == self.me or head.epoch < epoch:
@@ -346,22 +355,22 @@ class ORSet:
         return self._rebase(head, cell, (epoch, version))
 
     def forget(self, owner: str) -> None:
-        """Drop everything that is held of another owner."""
+        """Drop another owner's cell."""
         assert owner != self.me
         self._bases.pop(owner, None)
         if cell := self.cells.pop(owner, None):
             self._retire(cell)
 
-    # Snapshots that come in pieces.
+    # Snapshots that arrive in parts.
 
     def stage(self, epoch: Epoch, version: int) -> Cell:
-        """An empty cell that nobody sees, to be filled and then installed or abandoned."""
+        """Return an empty cell that queries do not see. Fill it, then pass it to `install` or `abandon`."""
         cell = Cell(self.index, epoch, version)
         self._staged.append(cell)
         return cell
 
     def install(self, owner: str, cell: Cell) -> Outcome:
-        """A staged cell is complete: it replaces what was held of the owner, if it is higher."""
+        """Replace an owner's cell with a complete staged cell, if that has a higher version."""
         if (cell.epoch, cell.version) <= self.at(owner):
             self.abandon(cell)
             return Outcome.STALE
@@ -370,12 +379,12 @@ class ORSet:
         return Outcome.APPLIED
 
     def abandon(self, cell: Cell) -> None:
-        """A staged cell will not be completed."""
+        """Drop a staged cell."""
         self._staged.remove(cell)
         self._retire(cell)
 
     def sweep(self) -> None:
-        """Take some elements of dropped cells, and what is left of keys that went, out of the index."""
+        """Run one step of removing dropped cells and unused key ids from the index."""
         if self._retired:
             cell = self._retired[-1]
             cell.shrink(SWEEP_ELEMENTS)
@@ -385,11 +394,11 @@ class ORSet:
 
     @property
     def swept(self) -> bool:
-        """Whether nothing is left to sweep."""
+        """Whether `sweep` has nothing to do."""
         return not self._retired and self.index.swept
 
     def check(self) -> None:
-        """Assert the invariants; linear in the number of elements."""
+        """Assert the invariants, in time linear in the number of elements."""
         self.index.check()
         cells = [*self.cells.values(), *self._staged, *self._retired]
         assert self.index.pairs == sum(len(cell.sequences) for cell in cells)
@@ -408,34 +417,34 @@ class ORSet:
     def _retire(self, cell: Cell) -> None:
         self._retired.append(cell)
         if len(cell.sequences) <= SWEEP_ELEMENTS:
-            self.sweep()  # what is soon done is done at once
+            self.sweep()  # a small cell takes only one step
         while len(self._retired) > RETIRED_MAX:
             self.sweep()
 
     def _put(self, owner: str, cell: Cell) -> None:
-        """A cell takes the place of the one before, which is emptied in slices."""
+        """Replace an owner's cell. The previous one is swept in steps."""
         before, self.cells[owner] = self.cells.get(owner, cell), cell
         if before is not cell:
             self._retire(before)
 
     def _replace(self, snapshot: Snapshot) -> bool:
         cell = Cell(self.index, snapshot.epoch)
-        sound = self._extend(cell, snapshot.adds)
+        consistent = self._extend(cell, snapshot.adds)
         self._put(snapshot.owner, cell)
-        return sound
+        return consistent
 
     def _apply_live_set(self, cell: Cell, delta: LiveSet) -> bool:
-        living = cell.find(delta.live)
-        if len(living) != len(delta.live):
+        surviving = cell.find(delta.live)
+        if len(surviving) != len(delta.live):
             return False
-        # Dots above `after` that this replica already has are judged by `adds`: those missing there have died.
-        living += cell.find(sequence for sequence, _ in delta.adds)
-        cell = cell.only(living)
+        # A dot above `after` that this replica already has survives only if `adds` lists it.
+        surviving += cell.find(sequence for sequence, _ in delta.adds)
+        cell = cell.only(surviving)
         self._put(delta.owner, cell)
         return self._extend(cell, delta.adds)
 
     def _extend(self, cell: Cell, adds: Sequence[Addition]) -> bool:
-        """Append the additions above the cell's version; False when one contradicts what is held, or it is too much."""
+        """Append the additions above the cell's version. Return False for a duplicate key or too many keys."""
         fresh = adds[bisect_right(adds, cell.version, key=itemgetter(0)) :]
         if len(cell.sequences) + len(fresh) > KEYS_PER_OWNER_MAX:
             return False

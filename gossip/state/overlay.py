@@ -1,12 +1,11 @@
-"""Whom a member listens to: its neighbours on K rings.
+"""Chooses each member's neighbours, which are the members that it subscribes to and monitors.
 
-On each ring all members stand in an order of their own, by a hash of the ring's number and their name; a member's
-neighbours are the one before and the one after it on each ring. So everybody who knows the same members knows the
-same neighbours, without a word about it, and being neighbours is mutual. The graph is an expander: 10 neighbours each
-reach 1,000 members in five steps, also when half of the members have just died, and each member is observed by as many
-as it has neighbours.
+The members are placed on K rings, each ordered by a different hash of their names. A member's neighbours are its
+predecessor and its successor on every ring. Replicas with the same member list therefore compute the same graph without
+any messages, and the relation is symmetric. The graph is an expander: with 10 neighbours each, an update reaches 1,000
+members in five hops, even right after half of them have failed.
 
-Few members are all neighbours of each other: rings would only leave out some of the links.
+A small cluster is a full mesh, because rings would save only a few links.
 
 Source: the K rings of Rapid (Suresh et al., arXiv 1803.03620), without its consensus.
 """
@@ -24,26 +23,26 @@ if TYPE_CHECKING:
 
 RINGS_MAX: Final = 6
 AT_ONCE_MAX: Final = 2000
-"""Among more members than these neighbours are looked for on one ring at a time."""
+"""Above this number of members, `neighbours` yields after each ring."""
 
 
 def rings(members: int) -> int:
-    """How many rings a cluster of so many members has. A ring more costs each member two connections."""
+    """Return the number of rings for a cluster of this size. Each ring adds two neighbours to every member."""
     if members <= 200:
         return 4
     return 5 if members <= 3000 else RINGS_MAX
 
 
 def mesh(members: int) -> bool:
-    """Whether in a cluster of so many members all are neighbours."""
+    """Return whether a cluster of this size is a full mesh."""
     return members <= 2 * rings(members) + 1
 
 
 def neighbours(me: str, names: Sequence[str]) -> Generator[None, None, list[str]]:
-    """Find the neighbours of `me` among the others, about 2 K of them; they are returned, sorted.
+    """Find the roughly 2 K neighbours of `me` among `names`. The generator's result is their sorted names.
 
-    Linear in the number of the others; in steps of 2 to 3 ms, one if they are few. Among many the first step and the
-    last find nobody, since the caller has to do with all of them too.
+    It takes linear time, in steps of 2 to 3 ms. In a large cluster the first and the last step do no work here, because
+    the caller also iterates over all members in them.
     """
     if mesh(len(names) + 1):
         return sorted(names)
@@ -55,7 +54,7 @@ def neighbours(me: str, names: Sequence[str]) -> Generator[None, None, list[str]
         ring = [points(name)[number] for name in names]
         ahead = [point for point in ring if point > here]
         behind = [point for point in ring if point < here]
-        # At the end the ring begins anew.
+        # The ring wraps around.
         for neighbour in (min(ahead or ring), max(behind or ring)):
             found[names[ring.index(neighbour)]] = None
         if many:
@@ -64,7 +63,7 @@ def neighbours(me: str, names: Sequence[str]) -> Generator[None, None, list[str]
 
 
 def graph(names: Collection[str]) -> dict[str, list[str]]:
-    """The neighbours of each among all, as `neighbours` finds them for one; far sooner than one by one."""
+    """Return the neighbours of every member. This is much faster than calling `neighbours` for each."""
     if mesh(len(names)):
         return {name: sorted(set(names) - {name}) for name in names}
     found: dict[str, set[str]] = {name: set() for name in names}
@@ -78,6 +77,6 @@ def graph(names: Collection[str]) -> dict[str, list[str]]:
 
 @lru_cache(maxsize=NAMES_KEPT)
 def points(name: str) -> tuple[int, ...]:
-    """The places of a name on all rings: eight bytes of a hash for each. They are remembered."""
+    """Return a name's position on each ring, as eight bytes of its hash. The result is cached."""
     digest = hashlib.blake2b(name.encode(), digest_size=8 * RINGS_MAX, person=b"gossip/rings").digest()
     return tuple(int.from_bytes(digest[start : start + 8]) for start in range(0, 8 * RINGS_MAX, 8))

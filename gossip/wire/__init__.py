@@ -1,1 +1,1 @@
-"""Messages, and their bytes. Pure."""
+"""The message types and their encoding. These modules do no I/O."""

@@ -1,24 +1,24 @@
-"""Messages as bytes: frames of [topic, header, payload ...]. docs/wire-format.md has an example of each.
+"""Encodes and decodes messages as the frames [topic, header, payload ...]. docs/wire-format.md has examples.
 
-The topic is one byte, for subscriptions. The header is JSON: `v` protocol version, `c` cluster, `s` sender, `e` its
-epoch as [counter, nonce], `n` its sequence number, `k` the kind, and the kind's own fields (`gossip.wire.fields`).
-Fields that are not known are ignored. The payload is binary, so keys and hashes are never written in hexadecimal:
+The topic is one byte, used for subscriptions. The header is JSON with `v` (protocol version), `c` (cluster), `s`
+(sender), `e` (its epoch as [counter, nonce]), `n` (sequence number), `k` (kind), and the fields of that kind
+(`gossip.wire.fields`). Unknown fields are ignored. Keys and hashes go in binary payload frames:
 
-- `Heartbeat`, and `Heads` for each entry of the header's `h`: a frame of the audit hash (u64, big endian) and the base
-  hash, if it is known;
-- `Compare`: one frame, the fingerprint;
-- `Buckets`: one frame, the hashes (u64, big endian);
-- `Deltas`: for each entry of the header's `d`, which is [kind, owner, counter, nonce, after, version], a frame as
-  `gossip.wire.payload` writes it;
-- `Part`: the frames of its deltas, then one of its keys, then for each entry of the header's `p`, which is [owner,
-  counter, nonce, version, last], the frame of the piece;
-- `Question`, `Answer`: one frame, the application's.
+- `Heartbeat`, and `Heads` for each entry of `h`: one frame with the audit hash (u64, big endian), followed by the base
+  hash if it is known.
+- `Compare`: one frame with the fingerprint.
+- `Buckets`: one frame with the hashes (u64, big endian).
+- `Deltas`: one frame (`gossip.wire.payload`) for each entry of `d`, which is [kind, owner, counter, nonce, after,
+  version].
+- `Part`: the frames of its deltas, one frame with its keys, and one frame for each entry of `p`, which is [owner,
+  counter, nonce, version, last].
+- `Question`, `Answer`: one frame with the application's payload.
 
-Decoding any bytes whatever raises only `DecodeError`, in time linear in their size, and what it lets in satisfies
-everything that `gossip.state.or_set` and `gossip.state.membership` assume.
+Decoding takes linear time and raises only `DecodeError`, whatever the input. A decoded message satisfies every
+assumption of `gossip.state.or_set` and `gossip.state.membership`.
 
-**Versions.** A replica understands its own protocol and the one before, and speaks the highest that all live members
-do, so that a cluster changes over while it runs.
+A replica understands its own protocol version and the previous one. It sends the newest version that all live members
+support, which allows rolling upgrades.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ TOPICS: Final[Mapping[type[Message], bytes]] = {
     **dict.fromkeys((Question, Answer), b"R"),
 }
 PUBLISHED_TOPICS: Final = tuple(sorted({TOPICS[kind] for kind in (Heartbeat, Heads, Deltas, Members)}))
-"""What those subscribe to who listen to a member."""
+"""The topics to which a node subscribes at its neighbours."""
 
 _AUDIT = struct.Struct(">Q")
 _HASHES = struct.Struct(f">{BUCKETS}Q")
@@ -96,7 +96,7 @@ Payload = list[bytes]
 
 
 def encode(cluster: str, sender: Sender, message: Message) -> list[bytes]:
-    """The frames of a message."""
+    """Return the frames of a message."""
     own, payload = _ENCODERS[type(message)](message)
     header = {
         "v": sender.protocol,
@@ -111,7 +111,7 @@ def encode(cluster: str, sender: Sender, message: Message) -> list[bytes]:
 
 
 def decode(cluster: str, frames: Sequence[bytes]) -> tuple[Sender, Message]:
-    """Read a message's frames; raises `DecodeError` for everything that is not a message to this cluster."""
+    """Decode the frames of a message. Raises `DecodeError` unless it is valid and belongs to this cluster."""
     if sum(map(len, frames)) > MESSAGE_BYTES_MAX or len(frames) > FRAMES_MAX:
         raise DecodeError("more bytes or frames than a message may have", "oversized")
     if len(frames) < 2:
@@ -138,11 +138,11 @@ def decode(cluster: str, frames: Sequence[bytes]) -> tuple[Sender, Message]:
 
 
 def _quoted(header: Header, key: str) -> str:
-    """What a stranger says of itself, for people."""
+    """Quote and truncate an unvalidated header field for an error message."""
     return repr(header.get(key))[:80]
 
 
-# Each kind's own header fields and payload, out.
+# Encoders for the header fields and the payload of each kind.
 
 
 def _heartbeat_out(message: Heartbeat) -> tuple[Header, Payload]:
@@ -205,7 +205,7 @@ _ENCODERS: Final[Mapping[type[Message], Callable[[Any], tuple[Header, Payload]]]
 }
 
 
-# And in.
+# Decoders.
 
 
 def _heartbeat(header: Header, payload: Payload, sender: Sender) -> Heartbeat:

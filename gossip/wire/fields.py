@@ -1,7 +1,7 @@
-"""The fields of message headers, out and in: records, epochs, versions, numbers and names as JSON values.
+"""Converts the fields of message headers to and from JSON values: records, epochs, versions, numbers and names.
 
-Reading raises only `DecodeError`, and what it lets in satisfies what the types of `gossip.state.membership` and
-`gossip.wire.messages` promise. Fields that are not known are ignored.
+The decoders raise only `DecodeError`, and their results satisfy the invariants of the types in
+`gossip.state.membership` and `gossip.wire.messages`. Unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Standing
 
 SERVER_KEY_CHARACTERS: Final = 44
-"""A key's 32 bytes in base64."""
+"""The length of a 32-byte key in base64."""
 COUNTER_MAX: Final = 2**63 - 1
-"""Of epochs. No member counts so far; where it is reached nonetheless, the nonce rises (`Encounters`)."""
+"""The highest epoch counter. Only a bug can reach it, and new epochs then raise the nonce instead."""
 U64_MAX: Final = 2**64 - 1
 PROTOCOL_FIRST: Final = 1
-"""A record that does not say otherwise speaks this protocol."""
+"""The protocol version of a record that does not state one."""
 PROTOCOL_MAX: Final = 2**16 - 1
 RECORDS_KEPT: Final = 64
-"""More than there are neighbours."""
+"""The size of the cache of decoded records. It exceeds the number of neighbours."""
 RECORD_BYTES_KEPT: Final = 4096
 
 
-# Out.
+# Encoders.
 
 
 def epoch_out(epoch: Epoch) -> list[int]:
-    """[counter, nonce]."""
+    """Encode an epoch as [counter, nonce]."""
     return [epoch.counter, epoch.nonce]
 
 
 def member_out(member: Member) -> dict[str, Any]:
-    """A record. What is as usual is left out."""
+    """Encode a record, omitting fields that have their default value."""
     out: dict[str, Any] = {
         "n": member.name,
         "e": epoch_out(member.epoch),
@@ -68,18 +68,20 @@ def member_out(member: Member) -> dict[str, Any]:
 
 
 def claims_out(claims: Iterable[Claim]) -> list[Any]:
-    """For each claim its record, and the accuser if there is one."""
+    """Encode each claim as [record] or [record, accuser]."""
     return [[member_out(claim.member), *filter(None, [claim.accuser])] for claim in claims]
 
 
 def standings_out(standings: Iterable[Standing]) -> list[Any]:
-    """[owner, counter, nonce, version] each."""
+    """Encode each set version as [owner, counter, nonce, version]."""
     return [[owner, *epoch_out(epoch), version] for owner, epoch, version in standings]
 
 
 def versions_out(versions: Iterable[Version]) -> list[Any]:
-    """[owner, counter, nonce, version], and of the record [counter, nonce, refutation, status], or from it on only what
-    differs from [the same counter, the same nonce, 0, 0]."""
+    """Encode each entry as [owner, counter, nonce, version] of the set, then [counter, nonce, refutation, status].
+
+    The four values of the record are omitted if it is ALIVE in the set's epoch and has never refuted.
+    """
     out = []
     for version in versions:
         entry = [version.owner, *epoch_out(version.epoch), version.version]
@@ -90,39 +92,39 @@ def versions_out(versions: Iterable[Version]) -> list[Any]:
     return out
 
 
-# In.
+# Decoders.
 
 
 def listed(value: object, length: int) -> list[Any]:
-    """An array of exactly so many."""
+    """Decode an array of exactly `length` items."""
     if not isinstance(value, list) or len(value) != length:
         raise DecodeError(f"not an array of {length}")
     return value
 
 
 def array(value: object, length_max: int) -> list[Any]:
-    """An array of at most so many."""
+    """Decode an array of at most `length_max` items."""
     if not isinstance(value, list) or len(value) > length_max:
         raise DecodeError(f"not an array of at most {length_max}")
     return value
 
 
 def integer(value: object, least: int, most: int) -> int:
-    """A whole number within bounds."""
+    """Decode an integer from `least` to `most`."""
     if type(value) is not int or not least <= value <= most:
         raise DecodeError(f"not a whole number from {least} to {most}")
     return value
 
 
 def text(value: object, characters_max: int) -> str:
-    """Printable text."""
+    """Decode printable text of limited length."""
     if not isinstance(value, str) or len(value) > characters_max or not value.isprintable():
         raise DecodeError(f"not printable text of at most {characters_max} characters")
     return value
 
 
 def name(value: object) -> str:
-    """The name of a member, or an address."""
+    """Decode a member's name or address."""
     found = text(value, NAME_CHARACTERS_MAX)
     if not found:
         raise DecodeError("an empty name")
@@ -130,13 +132,13 @@ def name(value: object) -> str:
 
 
 def epoch(value: object, least: int = 1) -> Epoch:
-    """An epoch; with `least` 0 also the one before all."""
+    """Decode an epoch. With `least` 0, `BOTTOM` is accepted too."""
     counter, nonce = listed(value, 2)
     return Epoch(integer(counter, least, COUNTER_MAX), integer(nonce, 0, U64_MAX))
 
 
 def own_member(value: object) -> Member:
-    """The sender's own record. Neighbours send the same one each second, and it is checked once."""
+    """Decode the sender's own record. The result is cached, because neighbours send the same record every second."""
     try:
         record = orjson.dumps(value)
     except TypeError as error:
@@ -150,7 +152,7 @@ def _known_member(record: bytes) -> Member:
 
 
 def member(value: object) -> Member:
-    """A record."""
+    """Decode a record."""
     if not isinstance(value, dict):
         raise DecodeError("a member is an object")
     publish_port, router_port = (integer(port, 1, 65535) for port in listed(value.get("p"), 2))
@@ -175,7 +177,7 @@ def member(value: object) -> Member:
 
 
 def claims(value: object, most: int) -> tuple[Claim, ...]:
-    """Claims; only a suspicion has an accuser."""
+    """Decode at most `most` claims. Only a SUSPECT record may have an accuser."""
     found = []
     for entry in array(value, most):
         record, *accuser = array(entry, 2) or [None]
@@ -187,7 +189,7 @@ def claims(value: object, most: int) -> tuple[Claim, ...]:
 
 
 def standings(value: object) -> tuple[Standing, ...]:
-    """Where the sender stands with some owners."""
+    """Decode the set versions of a `Pull`."""
     found = []
     for entry in array(value, VERSIONS_PER_MESSAGE_MAX):
         owner, counter, nonce, version = listed(entry, 4)
@@ -196,7 +198,7 @@ def standings(value: object) -> tuple[Standing, ...]:
 
 
 def versions(value: object) -> tuple[Version, ...]:
-    """The same with the record of each."""
+    """Decode the entries of a `Versions`, each with a set version and a record's incarnation and status."""
     found = []
     for entry in array(value, VERSIONS_PER_MESSAGE_MAX):
         owner, *numbers = array(entry, 8) or [None]

@@ -1,29 +1,29 @@
-"""What members say to each other: the types. Their bytes are the business of `gossip.wire.codec`.
+"""The messages that members exchange. `gossip.wire.codec` encodes them.
 
-Published to all who listen:
+Published to all subscribers:
 
-- `Heartbeat`: I am here, and this is where my set stands;
-- `Members`: records of members, which each receiver passes on if they are news to it; also sent to one;
-- `Heads`: where sets stand, for content too large to publish, and for restarts that change none;
-- `Deltas`: content; also the answer to a `Pull`.
+- `Heartbeat`: the sender's record and the head of its set.
+- `Members`: member records, which each receiver forwards if they are new. Also sent to single members.
+- `Heads`: set versions, which announce a delta that is too large to publish, or a restart with the same keys.
+- `Deltas`: changes of sets. Also the response to a `Pull`.
 
-Sent to one member, about who is there:
+Membership, sent to one member:
 
-- `Join`: let me in, and tell me who is there; answered by `Members`;
-- `Ping`: are you there? Answered by `Ack`;
-- `PingRequest`: ask that one for me. Answered by the `Ack` of that one, or by `Nack`.
+- `Join`: a request to join. The response is `Members`.
+- `Ping`: a direct probe. The response is `Ack`.
+- `PingRequest`: SWIM's ping-req. The response is the target's `Ack`, or a `Nack`.
 
-Sent to one member, about the state of both (`gossip.protocol.comparison`):
+Anti-entropy, sent to one member (`gossip.protocol.comparison`):
 
-- `Compare`: is your state the same as mine? Answered by `Buckets` when it is not, or by `Busy`;
-- `Buckets`: hashes of my state in parts;
-- `Versions`: how far I have come in these parts; answered by `Part`s of what I miss;
-- `Pull`: give me what I miss of these owners, of which I saw a gap; answered by `Deltas`, or by `Part`s of much;
-- `More`: the last `Part` arrived; send another one.
+- `Compare`: the sender's fingerprint. If the receiver's differs, the response is `Buckets` or `Busy`.
+- `Buckets`: the hash of each bucket of the sender's state.
+- `Versions`: the sender's versions in the buckets that differ. The response is what it lacks, in `Part`s.
+- `Pull`: a request to fill gaps in some sets. The response is `Deltas`, or `Part`s if it is large.
+- `More`: a request for the next `Part`.
 
-Sent to one member, of no meaning to gossip itself:
+For applications, sent to one member:
 
-- `Question`: from the application there to the application here; answered by `Answer`.
+- `Question`: a request with an opaque payload. The response is `Answer`.
 """
 
 from __future__ import annotations
@@ -41,27 +41,27 @@ FINGERPRINT_BYTES: Final = 16
 BUCKETS: Final = 256
 BUCKET_BYTES: Final = 8
 QUESTION_BYTES_MAX: Final = 128 * 1024
-"""What an application may ask or answer at once."""
+"""The limit for the payload of a `Question` or an `Answer`."""
 
 DELTAS_PER_MESSAGE_MAX: Final = 256
 HEADS_PER_MESSAGE_MAX: Final = 256
 CLAIMS_PER_MESSAGE_MAX: Final = 128
 VERSIONS_PER_MESSAGE_MAX: Final = 16_384
-"""What is more than these goes in several messages; of versions there are never more, see `MEMBERS_MAX`."""
+"""Longer lists are split over several messages. Versions never need that, because this exceeds `MEMBERS_MAX`."""
 PIECES_PER_PART_MAX: Final = 256
 PAIRS_PER_PART_MAX: Final = 256
-"""More than this does not come at a time; less is sent (`gossip.protocol.snapshot_parts.PART_WORK_MAX`)."""
+"""The limits that the decoder accepts. Senders stay below them (`gossip.protocol.snapshot_parts.PART_WORK_MAX`)."""
 
 
 Standing = tuple[str, "Epoch", int]
-"""How far somebody has come with an owner's set: the owner, the epoch, the version."""
+"""One entry of a replica's version vector: an owner, and the epoch and version of its set."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who says it: a name, its epoch, and the protocol in which it is said.
+    """The header of every message: the sender's name and epoch, and the protocol version of the message.
 
-    Published messages are numbered from 1, others have sequence 0.
+    `sequence` numbers publications from 1, and is 0 in all other messages.
     """
 
     name: str
@@ -72,7 +72,7 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """Where somebody stands with an owner's set, and which record of the owner it has."""
+    """A replica's version of an owner's set, and the incarnation and status in its record of that owner."""
 
     owner: str
     epoch: Epoch
@@ -98,29 +98,31 @@ class Members:
 
 @dataclass(frozen=True, slots=True)
 class Heads:
-    """Where the sets of any owners stand; the sender has come as far."""
+    """Heads of any owners' sets. The sender has these versions."""
 
     heads: tuple[Head, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Deltas:
-    """Content of any owners."""
+    """Deltas of any owners' sets."""
 
     deltas: tuple[Delta, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """The sender's own record; answered by some of the records that the receiver has of others, or by one of the sender
-    itself when that is of a higher epoch."""
+    """A request to join, with the sender's record.
+
+    The response is a sample of the receiver's records, or its record of the sender if that has a higher epoch.
+    """
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """The sender's own record, and a number of its choice."""
+    """A direct probe, with the sender's record and a probe number."""
 
     member: Member
     number: int
@@ -128,7 +130,7 @@ class Ping:
 
 @dataclass(frozen=True, slots=True)
 class PingRequest:
-    """The sender's own record, a number of its choice, and whom to ping."""
+    """An indirect probe (ping-req), with the sender's record, a probe number, and the member to ping."""
 
     member: Member
     number: int
@@ -137,7 +139,7 @@ class PingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The record of the member that was pinged, in its own words, and the number of the ping or of the request."""
+    """The response to a probe, with the probed member's own record and the number of the ping or ping-req."""
 
     member: Member
     number: int
@@ -145,21 +147,21 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """The sender is there, but has not heard of the target of that request so far."""
+    """Lifeguard's nack: the sender received the ping-req with this number, but has no ack from its target yet."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """Where the sender stands with the owners it wants more of."""
+    """A request for deltas, with the sender's current version of each set that has a gap."""
 
     have: tuple[Standing, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """The sender's own record, and the fingerprint of its whole state."""
+    """The start of an anti-entropy round, with the sender's record and the fingerprint of its state."""
 
     member: Member
     fingerprint: bytes
@@ -167,19 +169,19 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class Buckets:
-    """A hash for each of the `BUCKETS` parts of the sender's state."""
+    """The hash of each of the `BUCKETS` buckets of the sender's state."""
 
     hashes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Too many compare with the sender already."""
+    """The sender is already serving as many members as it can."""
 
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """Where the sender stands with each owner in these buckets. Owners it does not name it does not know."""
+    """The sender's version of each owner in these buckets. An owner that is not listed is unknown to the sender."""
 
     buckets: tuple[int, ...]
     versions: tuple[Version, ...]
@@ -187,9 +189,9 @@ class Versions:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A piece of an owner's snapshot: its next elements, each a sequence number and the number of its key.
+    """The next elements of an owner's snapshot, each as a sequence number and a key's number in the transfer.
 
-    `last` says that the snapshot is complete with it.
+    `last` marks the end of the snapshot.
     """
 
     owner: str
@@ -202,10 +204,10 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of all that the receiver misses; `last` says that nothing follows.
+    """One part of a state transfer. `last` marks the final part.
 
-    Parts are numbered from 1. Keys are numbered from 0 through all parts of one answer, in the order in which they
-    first appear, and `keys` are those that appear for the first time.
+    Parts are numbered from 1. Keys are numbered from 0 across all parts of a transfer, in order of first appearance.
+    `keys` has those that first appear in this part.
     """
 
     number: int
@@ -217,18 +219,18 @@ class Part:
 
     @property
     def substantial(self) -> bool:
-        """Whether there is anything in it."""
+        """Whether the part has any content."""
         return bool(self.claims or self.deltas or self.pieces)
 
 
 @dataclass(frozen=True, slots=True)
 class More:
-    """The sender has room for one more `Part`."""
+    """A request for one more `Part`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """What the sender's application asks, and a number of its choice."""
+    """An application's request, with a number that identifies it."""
 
     number: int
     payload: bytes
@@ -236,7 +238,7 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the receiver's application says to the question of that number."""
+    """An application's response to the request with this number."""
 
     number: int
     payload: bytes

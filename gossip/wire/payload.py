@@ -1,11 +1,11 @@
-"""Content as bytes: frames of binary numbers and keys. Numbers are LEB128 varints.
+"""Encodes and decodes the binary payload frames of deltas and snapshots. Numbers are LEB128 varints.
 
-A delta: the additions, as their count, then for each the distance of its sequence number from the one before, the
-key's length, and the key. Then, but for a snapshot, the removals or the live numbers: their count, then the distances.
-A distance is at least 1, so sequence numbers ascend by construction.
+Sequence numbers are stored as differences from the previous one. A difference is at least 1, so they always ascend.
 
-The keys of a part: their count, then the length of each and the key. A piece of a snapshot: the count of its pairs,
-then for each the distance of its sequence number from the one before, and the number of its key.
+- A delta: the number of additions, then for each its sequence number, the key's length and the key. Unless the delta is
+  a snapshot, the count and the sequence numbers of the removed or live dots follow.
+- The keys of a part: their count, then for each its length and the key.
+- A piece of a snapshot: the number of pairs, then for each its sequence number and the key's number.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ VARINT_BYTES_MAX: Final = 5
 
 
 def write_content(delta: Delta) -> bytes:
-    """The frame of a delta."""
+    """Encode the frame of a delta."""
     out = bytearray()
     _put(out, len(delta.adds))
     before = 0
@@ -45,7 +45,7 @@ def write_content(delta: Delta) -> bytes:
 
 
 def read_content(frame: bytes, *, numbered: bool) -> tuple[tuple[Addition, ...], tuple[int, ...]]:
-    """The additions of a frame, and the removals or live numbers if it is `numbered`; raises `DecodeError`."""
+    """Decode the additions of a delta, and its removed or live dots if `numbered`. Raises `DecodeError`."""
     reader = _Reader(frame)
     adds = reader.additions()
     numbers = reader.numbers() if numbered else ()
@@ -54,7 +54,7 @@ def read_content(frame: bytes, *, numbered: bool) -> tuple[tuple[Addition, ...],
 
 
 def write_keys(keys: Sequence[bytes]) -> bytes:
-    """The frame of a part's keys."""
+    """Encode the frame with a part's keys."""
     out = bytearray()
     _put(out, len(keys))
     for key in keys:
@@ -64,7 +64,7 @@ def write_keys(keys: Sequence[bytes]) -> bytes:
 
 
 def read_keys(frame: bytes) -> tuple[bytes, ...]:
-    """The keys of a part; raises `DecodeError`."""
+    """Decode the frame with a part's keys. Raises `DecodeError`."""
     reader = _Reader(frame)
     keys = reader.keys(PAIRS_PER_PART_MAX)
     reader.end()
@@ -72,7 +72,7 @@ def read_keys(frame: bytes) -> tuple[bytes, ...]:
 
 
 def write_pairs(sequences: Sequence[int], references: Sequence[int]) -> bytes:
-    """The frame of a piece."""
+    """Encode the frame of a piece."""
     out = bytearray()
     _put(out, len(sequences))
     for step, reference in zip(_steps(sequences), references, strict=True):
@@ -82,7 +82,7 @@ def write_pairs(sequences: Sequence[int], references: Sequence[int]) -> bytes:
 
 
 def read_pairs(frame: bytes) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """The sequence numbers and references of a piece; raises `DecodeError`."""
+    """Decode the sequence numbers and key references of a piece. Raises `DecodeError`."""
     reader = _Reader(frame)
     sequences, references = reader.pairs(PAIRS_PER_PART_MAX)
     reader.end()
@@ -90,7 +90,7 @@ def read_pairs(frame: bytes) -> tuple[tuple[int, ...], tuple[int, ...]]:
 
 
 def content_bytes(delta: Delta) -> int:
-    """About how many bytes a delta takes on the wire; never less than half of what it takes."""
+    """Estimate the encoded size of a delta. The estimate is never less than half of the real size."""
     numbers = () if isinstance(delta, Snapshot) else delta.removals if isinstance(delta, Interval) else delta.live
     return 64 + sum(len(key) + 4 for _, key in delta.adds) + 2 * len(numbers)
 
@@ -102,7 +102,7 @@ def _put_numbers(out: bytearray, numbers: Sequence[int]) -> None:
 
 
 def _steps(numbers: Sequence[int]) -> Iterator[int]:
-    """The distance of each number from the one before, the first from 0."""
+    """Return the difference of each number from the previous one, starting from 0."""
     return map(sub, numbers, chain((0,), numbers))
 
 
@@ -114,7 +114,7 @@ def _put(out: bytearray, number: int) -> None:
 
 
 class _Reader:
-    """Reads one payload frame, every step within its bounds."""
+    """Reads one payload frame, and checks the bounds of every value."""
 
     def __init__(self, frame: bytes) -> None:
         self._frame = frame
@@ -170,7 +170,7 @@ class _Reader:
         return value
 
     def _several(self, count: int) -> list[int]:
-        """So many numbers up to `SEQUENCE_MAX`. Most of the work of reading is here: one loop, and no calls in it."""
+        """Read `count` numbers of at most `SEQUENCE_MAX`. This is the hot loop, so one-byte numbers need no call."""
         frame, position = self._frame, self._position
         numbers = []
         try:
@@ -189,7 +189,7 @@ class _Reader:
 
 
 def _long(frame: bytes, position: int, first: int) -> tuple[int, int]:
-    """A number of more than one byte, of which the first was read; and the position after it."""
+    """Read the rest of a multi-byte number whose first byte is `first`. Return it and the position after it."""
     value, shift = first & 0x7F, 7
     while shift < 7 * VARINT_BYTES_MAX:
         byte = frame[position]
@@ -202,7 +202,7 @@ def _long(frame: bytes, position: int, first: int) -> tuple[int, int]:
 
 
 def _ascending(steps: Sequence[int]) -> tuple[int, ...]:
-    """The numbers that lie so far from one another, the first from 0."""
+    """Turn differences back into ascending sequence numbers."""
     numbers = tuple(accumulate(steps))
     if numbers and (min(steps) < 1 or numbers[-1] > SEQUENCE_MAX):
         raise DecodeError("sequence numbers ascend up to their limit")
