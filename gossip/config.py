@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from gossip.errors import ConfigError
+from gossip.secret import SERVER_KEY_BYTES as SERVER_KEY_BYTES  # noqa: PLC0414 - part of this module's interface
+from gossip.secret import ClusterSecret
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from gossip.secret import ClusterSecret
+    from gossip.secret import CurveKeys
 
 SEEDS_MAX: Final = 64
 NAME_CHARACTERS_MAX: Final = 253
 ATTRIBUTES_MAX: Final = 16
 ATTRIBUTE_CHARACTERS_MAX: Final = 256
-SERVER_KEY_BYTES: Final = 32
-"""The size of a CURVE public key."""
 
 
 OTHER_ADDRESS: Final = "other_address"
@@ -64,8 +64,9 @@ class Config:
     seeds that change at run time, see `Node`'s `more_seeds`.
     """
 
-    secret: ClusterSecret | None = None
-    """The secret that all members share (`gossip.secret`). None turns off encryption and authentication, and is allowed
+    secret: ClusterSecret | bytes | None = None
+    """The secret that all members share: at least 32 random bytes, or a `ClusterSecret`, which also supports files and
+    rotation. Bytes are converted to a `ClusterSecret`. None turns off encryption and authentication, and is allowed
     only on loopback. A secret costs about 0.5 ms of CPU at each end of a new connection.
     """
 
@@ -128,6 +129,7 @@ class Config:
             raise ConfigError("router_port", self.router_port, "another port than publish_port")
         if len(self.zone) > NAME_CHARACTERS_MAX or not self.zone.isprintable():
             raise ConfigError("zone", repr(self.zone), f"at most {NAME_CHARACTERS_MAX} printable characters")
+        self._check_secret()
         self._check_bind_address()
         self._check_attributes()
         if len(self.seeds) > SEEDS_MAX:
@@ -135,6 +137,17 @@ class Config:
         for seed in self.seeds:
             parse_seed(seed)
         self._check_times()
+
+    def curve_keys(self) -> list[CurveKeys]:
+        """Return the CURVE key pair of each secret, the current one first. The list is empty without a secret."""
+        return self.secret.curve_keys() if isinstance(self.secret, ClusterSecret) else []
+
+    def _check_secret(self) -> None:
+        given: object = self.secret
+        if isinstance(given, bytes):  # wrapped, so that `repr` does not show it
+            object.__setattr__(self, "secret", ClusterSecret(given))
+        elif not isinstance(given, ClusterSecret | None):
+            raise ConfigError("secret", f"of type {type(given).__name__}", "bytes, a ClusterSecret or None")
 
     def _check_text(self, name: str, value: str) -> None:
         if not 1 <= len(value) <= NAME_CHARACTERS_MAX or not value.isprintable():

@@ -5,6 +5,13 @@ A bad message from a peer raises nothing to the caller. It is counted and droppe
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
 
 class GossipError(Exception):
     """The base class of this package's errors."""
@@ -30,6 +37,57 @@ class EpochFileError(GossipError, OSError):
 
 class DuplicateNameError(GossipError):
     """Another running node has this node's name. This node has stopped sending, and must be closed."""
+
+
+class NotRunningError(GossipError):
+    """The node was closed, so a wait can no longer succeed."""
+
+
+class JoinCause(Enum):
+    """The reason why a node cannot join through a seed."""
+
+    UNKNOWN_HOST = "unknown_host"
+    """The seed's host name cannot be resolved."""
+    NO_ANSWER = "no_answer"
+    """No connection was made, or its handshake did not finish."""
+    WRONG_PORT = "wrong_port"
+    """The port is a node's publish port, or belongs to another kind of server."""
+    OTHER_SECRET = "other_secret"  # noqa: S105 - not a secret
+    """The two nodes have no secret in common, or only one of them has a secret."""
+    OTHER_CLUSTER = "other_cluster"
+    """The seed accepts the secret, but ignores this node. Rarer reasons than another cluster name are that it has this
+    node's name, speaks an incompatible protocol version, or hangs."""
+    LOOPBACK = "loopback"
+    """This node advertises a loopback address, at which members on other machines cannot reach it."""
+
+
+@dataclass(frozen=True, slots=True)
+class SeedProblem:
+    """Why a node cannot join through one address. `str` gives a message: the address, followed by `detail`."""
+
+    host: str
+    port: int
+    cause: JoinCause
+    detail: str
+
+    def __str__(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{host}:{self.port} {self.detail}"
+
+
+class JoinError(GossipError):
+    """The node has not joined a cluster. It is still running, and keeps trying.
+
+    `problems` has an entry for each seed address that does not work. It is empty if the node is its only seed.
+    """
+
+    def __init__(self, problems: Sequence[SeedProblem]) -> None:
+        super().__init__(problems)
+        self.problems = tuple(problems)
+
+    def __str__(self) -> str:
+        reasons = "; ".join(map(str, self.problems))
+        return f"cannot join: {reasons or 'this node has no seed but itself, and no other node has contacted it'}"
 
 
 class UnansweredError(GossipError):

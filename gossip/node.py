@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import random
 import secrets
 import time
@@ -13,23 +14,28 @@ from typing import TYPE_CHECKING, Final, Self
 
 from gossip.config import parse_seed
 from gossip.counters import Counters, Gauges
-from gossip.errors import DecodeError, DuplicateNameError, EpochFileError, UnansweredError
+from gossip.errors import DecodeError, DuplicateNameError, EpochFileError, JoinError, NotRunningError, UnansweredError
 from gossip.network.epoch_file import load_counter, save_counter
+from gossip.network.join_diagnosis import JoinDiagnosis, is_loopback, loopback_problem
 from gossip.network.key_file import load_keys, save_keys
 from gossip.network.questions import Conversation
 from gossip.network.resolver import Resolver
 from gossip.network.transport import Address, Handler, Knock, Transport
 from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
 from gossip.protocol.replica import Replica
+from gossip.state.cell import KEY_BYTES_MAX
+from gossip.state.event_queue import EVENTS_MAX
 from gossip.state.membership import Visibility
+from gossip.subscription import Subscription, Waiters
 from gossip.wire.codec import decode, encode
-from gossip.wire.messages import QUESTION_BYTES_MAX, Answer, Question
+from gossip.wire.messages import QUESTION_BYTES_MAX, Answer, Join, Question
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import TracebackType
 
     from gossip.config import Config
+    from gossip.errors import SeedProblem
     from gossip.network import transport
     from gossip.protocol.outputs import Output
     from gossip.state.membership import Member
@@ -49,6 +55,10 @@ EARLY_S: Final = 0.0015
 """Added to each timer, because uvloop's timers can fire a millisecond early, when nothing is due yet."""
 HOLDERS_MAX: Final = 64
 """The default limit of `Node.holders`. It keeps the cost of a lookup independent of the number of holders."""
+DIAGNOSIS_S: Final = 3.0
+"""The default time for testing the seeds."""
+
+log = logging.getLogger("gossip")
 
 
 class Node:
@@ -57,6 +67,10 @@ class Node:
     Keys added before the node is entered form the base of its epoch. A node that restarts with the same keys need not
     send them again, and a node with an epoch file sends only what changed since it left. Changes made while the node is
     being entered are applied when that has finished.
+
+    A running node can fail, for example with `DuplicateNameError`. The error is raised by `run` and by every wait. If
+    no task is in `run`, it is also logged, and raised by the methods that read or change members and keys. If none of
+    these has raised it, leaving the `async with` block does.
 
     - `group_of` maps a key to the group under which `keys_in_group` lists it, or to None.
     - `more_seeds` is called at each attempt to join, and returns seeds in addition to those of `config`.
@@ -89,7 +103,7 @@ class Node:
             group_of=group_of,
             former=load_keys(config.epoch_file, counter),
         )
-        self._curve_keys = config.secret.curve_keys() if config.secret else []
+        self._curve_keys = config.curve_keys()
         self._seed_keys = itertools.cycle([keys.public for keys in self._curve_keys] or [b""])
         self._more_seeds = more_seeds
         self._resolver = Resolver()
@@ -97,7 +111,13 @@ class Node:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._seeker: asyncio.Task[None] | None = None
-        self._failure: asyncio.Future[None] | None = None
+        self._waiters = Waiters(self._check_running)
+        self._closed = False
+        self._failure: BaseException | None = None
+        self._failure_trace: TracebackType | None = None
+        self._failure_raised = False
+        self._supervisors = 0
+        """The number of tasks in `run`, plus those that it has raised the failure to."""
         self._held_back: list[tuple[Change, bytes]] | None = None
         """Changes of this node's own keys that wait while `__aenter__` sorts the keys."""
         self._conversation = Conversation(self.counters, self._rng)
@@ -106,7 +126,6 @@ class Node:
         """Bind the sockets and start to join. Raises `BindError` or `EpochFileError`."""
         config = self.config
         loop = asyncio.get_running_loop()
-        self._failure = loop.create_future()
         handler = Handler(
             self._received,
             self._connected,
@@ -129,6 +148,7 @@ class Node:
                 self._change(change, key)
         except BaseException:
             self._transport = None
+            self._mark_closed()
             await started.close()
             raise
         self._seeker = loop.create_task(self._contact_seeds())
@@ -138,7 +158,7 @@ class Node:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Announce that this node leaves, and close the sockets."""
+        """Announce that this node leaves, and close the sockets. Raises a failure that was not raised before."""
         assert self._transport is not None
         assert self._seeker is not None
         self._seeker.cancel()
@@ -146,37 +166,111 @@ class Node:
             self._timer.cancel()
         self._perform(self._replica.leave(self._now()))
         closing, self._transport = self._transport, None
+        self._mark_closed()
         await closing.close()
-        if self._failure is not None and self._failure.done() and not self._failure.cancelled():
-            self._failure.exception()  # Told by `run`; asyncio need not complain when nobody ran it.
+        if error is None and not self._failure_raised:
+            self._raise_failure()
 
     async def run(self) -> None:
-        """Run until cancelled; an internal failure is raised here."""
-        assert self._failure is not None, "the node is entered first"
-        await asyncio.shield(self._failure)
+        """Wait until the node fails, and raise its error. The node also works without this call."""
+        self._supervisors += 1
+        try:
+            with suppress(NotRunningError):
+                await self._waiters.until(lambda: False)
+            await asyncio.Event().wait()  # a closed node cannot fail, and the caller still has to cancel this
+        except asyncio.CancelledError:
+            self._supervisors -= 1
+            raise
+
+    # Waiting for changes.
+
+    async def wait_joined(self, timeout_s: float = 10.0) -> None:
+        """Wait until this node knows another member. The members' keys may arrive a moment later.
+
+        Raises `JoinError` after `timeout_s`, with the problem of each seed. Up to half of that time is used to test the
+        seeds. It is also raised if this node advertises a loopback address to a member on another machine.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        diagnosis_s = min(DIAGNOSIS_S, timeout_s / 2)
+        if not await self._wait_for_member(deadline - diagnosis_s):
+            problems = await self.diagnose_seeds(timeout_s=diagnosis_s)
+            if not await self._wait_for_member(deadline):
+                raise JoinError(problems)
+        if is_loopback(self.me.address):
+            for member in self.members():
+                if problem := loopback_problem(self.me.address, member.address, member.router_port):
+                    raise JoinError([problem])
+
+    async def diagnose_seeds(
+        self, seeds: Sequence[str] | None = None, *, timeout_s: float = DIAGNOSIS_S
+    ) -> list[SeedProblem]:
+        """Test `seeds`, by default this node's own, and return the problem of each address that does not work.
+
+        A seed that works lets this node join. A node that is not running tests nothing.
+        """
+        if self._transport is None:
+            return []
+        join = encode(self.config.cluster, self._replica.sender(), Join(self.me))
+        diagnosis = JoinDiagnosis(self.config, self._transport, self._resolver, join)
+        return await diagnosis.run(self._seeds() if seeds is None else seeds, timeout_s)
+
+    def events(self, limit: int = EVENTS_MAX) -> Subscription:
+        """Return an async iterator over the changes of `members`, starting with `Joined` for each current member.
+
+        If more than `limit` events wait for the consumer, it gets `Missed` and then the net effect of the others.
+        """
+        if limit < 1:
+            raise ValueError(f"limit is {limit}, but must be at least 1")
+        return Subscription(self._replica, self._waiters, limit)
+
+    async def wait_for_holder(self, key: bytes, timeout_s: float | None = None) -> list[Member]:
+        """Wait until another member holds `key`, and return `holders(key)`.
+
+        Raises `TimeoutError` after `timeout_s`, and `NotRunningError` if the node is closed. Each waiting task adds one
+        lookup to every message that the node receives.
+        """
+        _require_bytes("key", key)
+        self._raise_unsupervised_failure()
+        async with asyncio.timeout(timeout_s):
+            await self._waiters.until(partial(self._replica.lookup.holders, key, 1))
+        return self.holders(key)
 
     # This node's own keys.
 
-    def add(self, key: bytes) -> None:
-        """This node holds `key`; nothing happens when that is known. 1 to 1024 bytes, at most 65,536 keys.
+    def add(self, key: bytes) -> bool:
+        """Advertise that this node holds `key`. Adding a key again changes nothing.
 
-        What exceeds a limit is not advertised, and counted in `Counters.refused_keys`.
+        Return False if the key is refused, which `Counters.refused_keys` also counts. A key has 1 to 1,024 bytes, and a
+        node holds at most 65,536 keys and 16 MiB. While the node is being entered, the result reflects only the length.
         """
         self._change(self._replica.add, key)
+        return self._was_accepted(key)
 
-    def add_all(self, keys: Sequence[bytes]) -> None:
-        """The same for several keys, which costs half; some hundred at a time do not hold up the loop."""
+    def add_all(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Add several keys in half the time of separate calls, and return those that are refused.
+
+        Pass at most a few hundred at a time, so as not to block the event loop.
+        """
+        self._raise_unsupervised_failure()
+        keys = tuple(keys)
+        for key in keys:
+            _require_bytes("key", key)
         if self._held_back is None:
+            refused_before = self.counters.refused_keys
             self._perform(self._replica.add_all(keys, self._now()))
+            if self.counters.refused_keys == refused_before:
+                return []
         else:
             self._held_back.extend((self._replica.add, key) for key in keys)
+        return [key for key in keys if not self._was_accepted(key)]
 
     def remove(self, key: bytes) -> None:
-        """This node does not hold `key` any more; nothing happens when it did not."""
+        """Stop advertising `key`. Removing a key that this node does not hold changes nothing."""
         self._change(self._replica.remove, key)
 
     def holds(self, key: bytes) -> bool:
         """Return whether this node holds `key`."""
+        _require_bytes("key", key)
         return self._replica.set.holds(key)
 
     # Queries, answered from memory.
@@ -188,10 +282,12 @@ class Node:
 
     def members(self) -> list[Member]:
         """Return the other visible members by name, with those that are ranked last at the end."""
+        self._raise_unsupervised_failure()
         return self._replica.lookup.members()
 
     def member(self, name: str) -> Member | None:
         """Return the visible member of this name, or None."""
+        self._raise_unsupervised_failure()
         other = self._replica.membership.others.get(name)
         return None if other is None or other.visibility is Visibility.HIDDEN else other.member
 
@@ -206,10 +302,14 @@ class Node:
         Members of this node's zone come first, and members that are ranked last come last. If there are more holders
         than `limit`, the selection is random, which spreads the load.
         """
+        if type(key) is not bytes or self._failure is not None:  # keeps two calls off the hottest path
+            _require_bytes("key", key)
+            self._raise_unsupervised_failure()
         return self._replica.lookup.holders(key, limit, self._rng.getrandbits(16))
 
     def keys_in_group(self, group: bytes) -> list[bytes]:
         """Return the sorted keys of a group that any member holds, including hidden members and this node."""
+        _require_bytes("group", group)
         return self._replica.set.index.keys_in_group(group)
 
     @property
@@ -223,7 +323,8 @@ class Node:
 
     async def keys_beginning_with(self, prefix: bytes) -> list[bytes]:
         """Return the keys with this prefix that any member holds, unordered. The scan yields to the event loop."""
-        assert prefix, "a key that is gone is empty"
+        _require_bytes("prefix", prefix)
+        assert prefix, "an empty prefix would match the unused ids"
         index = self._replica.set.index
         found: list[bytes] = []
         for start in range(0, index.identities_end, KEYS_A_STEP):
@@ -269,6 +370,7 @@ class Node:
         `payload` has at most `QUESTION_BYTES_MAX` bytes. Raises `UnansweredError` if the member is unknown or does not
         respond in time. It may have received the request anyway.
         """
+        self._raise_unsupervised_failure()
         assert len(payload) <= QUESTION_BYTES_MAX
         if name == self.me.name:
             return self._conversation.answer(name, payload)
@@ -305,10 +407,15 @@ class Node:
     # Driving the replica.
 
     def _change(self, change: Change, key: bytes) -> None:
+        _require_bytes("key", key)
+        self._raise_unsupervised_failure()
         if self._held_back is None:
             self._perform(change(key, self._now()))
         else:
             self._held_back.append((change, key))
+
+    def _was_accepted(self, key: bytes) -> bool:
+        return self._replica.set.holds(key) if self._held_back is None else 0 < len(key) <= KEY_BYTES_MAX
 
     def _now(self) -> float:
         # CLOCK_BOOTTIME, unlike the loop's clock, advances while the machine sleeps. A node that slept for days has to
@@ -346,6 +453,7 @@ class Node:
                         self._seeker.cancel()
                     self._fail(DuplicateNameError(f"another node named {other.name} runs at {other.address}"))
         self._set_timer()
+        self._waiters.wake()
 
     def _load_counter(self) -> int:
         try:
@@ -429,11 +537,48 @@ class Node:
     def _unsent(self) -> None:
         self.counters.dropped["unsent"] += 1
 
+    # Failure.
+
     def _fail(self, error: BaseException) -> None:
-        if self._failure is not None and not self._failure.done():
-            self._failure.set_exception(error)
+        if self._failure is not None:
+            return
+        self._failure, self._failure_trace = error, error.__traceback__
+        if not self._supervisors:
+            trace = None if isinstance(error, DuplicateNameError) else error
+            log.error("gossip node %s has failed: %s", self.config.name, error, exc_info=trace)
+        self._waiters.wake(stopped=True)
+
+    def _mark_closed(self) -> None:
+        self._closed = True
+        self._waiters.wake(stopped=True)
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            self._failure_raised = True
+            raise self._failure.with_traceback(self._failure_trace)  # else each raise would lengthen the traceback
+
+    def _raise_unsupervised_failure(self) -> None:
+        """Raise the node's failure, unless `run` reports it. The program can then still use the node to shut down."""
+        if self._failure is not None and not self._supervisors:
+            self._raise_failure()
+
+    def _check_running(self) -> None:
+        self._raise_failure()
+        if self._closed:
+            raise NotRunningError(f"the node {self.config.name} is closed")
 
     # Seeds.
+
+    def _seeds(self) -> tuple[str, ...]:
+        return (*self.config.seeds, *self._more_seeds())
+
+    async def _wait_for_member(self, deadline: float) -> bool:
+        """Wait until another member is visible or the loop's clock reaches `deadline`. Return whether one is."""
+        self._raise_unsupervised_failure()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await self._waiters.until(self._replica.lookup.members)
+        return bool(self._replica.lookup.members())
 
     async def _contact_seeds(self) -> None:
         """Send join requests to the seeds until cancelled."""
@@ -456,7 +601,7 @@ class Node:
     async def _resolve(self) -> list[Address]:
         """Resolve the seeds, and return a random sample of their addresses without this node's own."""
         found: dict[tuple[str, int], None] = {}
-        for host, port in map(parse_seed, (*self.config.seeds, *self._more_seeds())):
+        for host, port in map(parse_seed, self._seeds()):
             with suppress(OSError):  # includes the time-out
                 found.update(((address, port), None) for address in await self._resolver.look_up(host))
         found.pop((self.config.advertise_address, self.config.router_port), None)
@@ -472,3 +617,8 @@ class Node:
     def _seed_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error)
+
+
+def _require_bytes(name: str, value: object) -> None:
+    if not isinstance(value, bytes):
+        raise TypeError(f"{name} must be bytes, not {type(value).__name__}")

@@ -25,17 +25,18 @@ import codecs
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import zmq
 import zmq.utils.z85
 
-from gossip.config import SERVER_KEY_BYTES
 from gossip.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+SERVER_KEY_BYTES: Final = 32
+"""The size of a CURVE public key."""
 SECRET_BYTES_MIN: Final = 32
 SECRET_BYTES_MAX: Final = 4096
 SECRETS_MAX: Final = 4
@@ -67,6 +68,8 @@ class ClusterSecret:
         """A warning about the file that the secret was read from, or an empty string."""
         self._materials = (current, *previous)
         for material in self._materials:
+            if isinstance(cast("object", material), str):
+                raise ConfigError("secret", "of type str", "bytes")
             if not SECRET_BYTES_MIN <= len(material) <= SECRET_BYTES_MAX:
                 allowed = f"{SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} random bytes"
                 raise ConfigError("secret", f"{len(material)} bytes", allowed)

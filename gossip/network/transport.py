@@ -224,6 +224,8 @@ class Transport:
 
     async def knock(self, address: Address, *, publishes: bool, timeout_s: float) -> Knock:
         """Test whether another node's XPUB or ROUTER socket completes a handshake with this node."""
+        if self._closed:
+            return Knock.UNANSWERED
         kind, options = (zmq.SUB, _SUBSCRIBE) if publishes else (zmq.DEALER, _DEALER)
         channel = self._channel(self._client(kind, options, address.server_key))
         found, accepted = [Knock.UNANSWERED], asyncio.Event()
@@ -242,6 +244,33 @@ class Transport:
         finally:
             channel.close()
         return Knock.LET_IN
+
+    async def responds(self, address: Address, frames: Frames, timeout_s: float) -> bool:
+        """Send a request over a new connection, and return whether a response arrives in time.
+
+        The response also goes to `Handler.received`.
+        """
+        if self._closed:
+            return False
+        channel = self._channel(self._client(zmq.DEALER, _DEALER, address.server_key))
+        responded = asyncio.Event()
+
+        def receive(response: Frames) -> None:
+            responded.set()
+            self._received(None, response)
+
+        channel.receive = receive
+        try:
+            async with asyncio.timeout(timeout_s):
+                channel.connect(address.host, address.port)
+                channel.send(frames)
+                await channel.open()
+                await responded.wait()
+        except TimeoutError:
+            return False
+        finally:
+            channel.close()
+        return True
 
     async def close(self) -> None:
         """Close all sockets. The last publications get `LEAVE_LINGER_MS` to be sent."""

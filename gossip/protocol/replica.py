@@ -23,6 +23,7 @@ from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, S
 from gossip.protocol.owner_sets import Content
 from gossip.protocol.replica_state import State
 from gossip.protocol.ticks import next_tick
+from gossip.state.event_queue import EVENTS_MAX, EventQueue
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Claim, Member, Membership, Status
 from gossip.state.or_set import Epoch, ORSet
@@ -110,6 +111,7 @@ class Replica:
         self._exchange = Exchange(state, self._detector)
         self._encounters = Encounters(state, self._content, self._detector, self._exchange)
         self._outputs: list[Output] = []
+        self._event_queues: tuple[EventQueue, ...] = ()  # a tuple, because a finalizer can unsubscribe at any time
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._listening = Listening(self.membership)
@@ -232,6 +234,16 @@ class Replica:
         """The time at which `tick` has work to do."""
         busy = not self.set.swept or self._content.rebasing or self._listening.busy
         return 0.0 if busy and self._running else self._due()
+
+    def subscribe(self, limit: int = EVENTS_MAX) -> EventQueue:
+        """Return a queue that starts with the current members, and receives all changes until `unsubscribe`."""
+        queue = EventQueue(self.membership, limit)
+        self._event_queues = (*self._event_queues, queue)
+        return queue
+
+    def unsubscribe(self, queue: EventQueue) -> None:
+        """Stop adding events to a queue."""
+        self._event_queues = tuple(each for each in self._event_queues if each is not queue)
 
     def check(self) -> None:
         """Assert the invariants, in time linear in the size of the state."""
@@ -427,6 +439,13 @@ class Replica:
         outputs, self._outputs = self._outputs, []
         return outputs
 
+    def _report_changed_members(self) -> None:
+        for name in self.membership.changed:
+            self.lookup.outdated(name)
+        for queue in self._event_queues:
+            queue.record(self.membership.changed)
+        self.membership.changed.clear()
+
     def _settle(self, now: float) -> None:
         """Act on the results of the parts, and collect their messages."""
         claims, self._detector.claims = self._detector.claims, []
@@ -443,9 +462,8 @@ class Replica:
             return
         self._outputs.extend(self._listening.settle(now))
         self._content.work(now)
-        for name in self.membership.changed:
-            self.lookup.outdated(name)
-        self.membership.changed.clear()
+        if self.membership.changed:
+            self._report_changed_members()
         if now >= self._publish_at():
             self._flush(now)
         moved, self._encounters.moved = self._encounters.moved, []

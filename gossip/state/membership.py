@@ -196,7 +196,7 @@ class Membership:
             router_port=config.router_port,
             zone=config.zone,
             attributes=dict(config.attributes),
-            server_key=config.secret.curve_keys()[0].public if config.secret else b"",
+            server_key=config.curve_keys()[0].public if config.secret else b"",
         )
         self.others: dict[str, Other] = {}
         self.gone: dict[str, Other] = {}
