@@ -1,11 +1,11 @@
-"""What can be set for one registry: a table `[registries."docker.io"]` of the configuration file, key by key.
+"""Parses the per-registry tables of the settings file, such as `[registries."docker.io"]`.
 
-`POLICY_KEYS` and `PLACE_KEYS` say what each key means and takes; tables are read with them, and their JSON schema is
-made of them. The name of a table is a registry's or a pattern (`*.corp.example`, `*`); where a registry is can be set
-under a name alone.
+`POLICY_KEYS` declares the rules, and `PLACE_KEYS` the keys that say where a registry is. The parser and the JSON schema
+both use these declarations. A table is named after a registry or a pattern (`*.corp.example`, `*`). Only a table for a
+single registry can have `PLACE_KEYS`.
 
-Patterns are for the names of repositories. Those that begin with a registry's name, as images are written, count for
-that registry.
+The patterns in `include`, `exclude` and `tag_rules` match repository names. A pattern that starts with a registry, as
+image names do, applies only to that registry.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _OPENS_FILES: Final = ContextVar("opens_files", default=True)
 
 
 class TableError(ValueError):
-    """A table that cannot be used; `keys` lead to what is wrong in it, and the message says what is allowed."""
+    """A table is invalid. `keys` is the path to the wrong value, and the message says what is allowed there."""
 
     def __init__(self, keys: tuple[str, ...], message: str) -> None:
         super().__init__(message)
@@ -52,7 +52,7 @@ class UnknownKeyError(TableError):
 
 @dataclass(frozen=True, slots=True)
 class RegistrySettings:
-    """What is set for a registry. Without `endpoints` it is where its hosts.toml, or else its name, says."""
+    """The settings of one registry. Without `endpoints`, its hosts.toml or else its name determines the URL."""
 
     policy: RegistryPolicy = RegistryPolicy()
     endpoints: tuple[Endpoint, ...] = ()
@@ -60,7 +60,7 @@ class RegistrySettings:
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One key: how it is read (ValueError says what is allowed), its JSON schema, and what it means."""
+    """One key of a table: its parser, its JSON schema and its help. The parser's ValueError says what is allowed."""
 
     read: Callable[[Any], Any]
     schema: Mapping[str, Any]
@@ -87,18 +87,23 @@ def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     for name in _named_in_patterns(values):
         values.setdefault(name, values[find_rule(name, values)])
     shared = values.get("*", {})
-    return {name: _settings(name, {**shared, **_protection(name, values), **own}) for name, own in values.items()}
+    return {
+        name: _settings(name, {**shared, **_inherited_protection(name, values), **own}) for name, own in values.items()
+    }
 
 
 def read_words(text: str) -> Mapping[str, RegistrySettings]:
-    """Read the form that fits on a line: `NAME=URL` or `NAME=URL,KEY=VALUE`, several with spaces."""
+    """Parse the form for flags and variables: `NAME=URL` or `NAME=URL,KEY=VALUE`, separated by spaces."""
     return read_tables(split_words(text))
 
 
 def combine(
     tables: Mapping[str, Mapping[str, Any]], words: Mapping[str, Mapping[str, Any]]
 ) -> Mapping[str, Mapping[str, Any]]:
-    """Tables with what was given on a line: that says where its registries are, and the rules of the tables stay."""
+    """Merge the tables of a flag or variable (`words`) into those of the file.
+
+    They replace the endpoints of their registries. The file's rules still apply, unless `words` sets the same key.
+    """
     tables = _by_name(tables)
     places = {}
     for name, place in _by_name(words).items():
@@ -108,7 +113,7 @@ def combine(
 
 
 def split_words(text: str) -> Mapping[str, Mapping[str, Any]]:
-    """The same as tables that are yet to be read."""
+    """Split the form for flags and variables into tables, without validating their keys."""
     tables: dict[str, Mapping[str, Any]] = {}
     for word in text.split():
         name, equals, rest = word.partition("=")
@@ -138,22 +143,28 @@ def _check_patterns(tables: Mapping[str, Mapping[str, Any]]) -> None:
 
 def _check_image_pattern(keys: tuple[str, ...], table: str, pattern: str) -> None:
     registry = _registry_in(pattern) if is_pattern(table) else table
-    if not matches_some_image(_of_registry(registry, pattern) if registry else pattern):
+    if not matches_some_image(_repository_pattern(registry, pattern) if registry else pattern):
         allowed = "patterns of the form repository or repository:tag, with the repository in lower case"
         raise TableError(keys, f'{allowed} ("{pattern}" matches no image)')
 
 
-def _protection(name: str, tables: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Who is let in, for a table that does not say: what would count without the table. Silence opens nothing."""
+def _inherited_protection(name: str, tables: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """The `authorize` and `unreachable` values that a table inherits if it does not set `authorize` itself.
+
+    They come from the table that would apply without it, so that adding a table never removes protection by accident.
+    """
     if "authorize" in tables[name]:
         return {}
-    saying = {other: table for other, table in tables.items() if other != name and "authorize" in table}
-    found = saying.get(find_rule(name, saying), {})
+    protecting = {other: table for other, table in tables.items() if other != name and "authorize" in table}
+    found = protecting.get(find_rule(name, protecting), {})
     return {key: found[key] for key in ("authorize", "unreachable") if key in found}
 
 
 def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """The tables under the names that runtimes use. Of two for one registry, the one that is called so counts more."""
+    """The tables under the registry names that runtimes use.
+
+    Two tables for one registry are merged, and the one with the canonical name takes precedence.
+    """
     found: dict[str, dict[str, Any]] = {}
     for name, table in tables.items():
         registry = _read_name(name)
@@ -163,7 +174,7 @@ def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any
 
 
 def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
-    """The registries with whose names patterns of images begin, in tables that stand for many registries."""
+    """The registries that image patterns start with, in tables whose own name is a pattern."""
     patterns = [
         pattern
         for name, table in tables.items()
@@ -173,8 +184,8 @@ def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
     return {name for name in map(_registry_in, patterns) if name and find_rule(name, tables)}
 
 
-def _of_registry(name: str, pattern: str) -> str:
-    """A pattern of images as one of this registry's repositories: Docker Hub's `nginx` is `library/nginx`."""
+def _repository_pattern(name: str, pattern: str) -> str:
+    """Convert an image pattern to a repository pattern of this registry. Docker Hub's `nginx` is `library/nginx`."""
     if _registry_in(pattern) == name:
         pattern = pattern.partition("/")[2]
     repository = pattern.partition(":")[0]
@@ -183,7 +194,7 @@ def _of_registry(name: str, pattern: str) -> str:
 
 
 def _registry_in(pattern: str) -> str:
-    """The registry with whose name a pattern begins; "" when it is one of repositories alone."""
+    """The registry that a pattern starts with, or "" if it names only a repository."""
     registry, slash, _ = pattern.partition("/")
     if slash and is_registry(registry) and not is_pattern(registry):
         with suppress(InvalidReferenceError):
@@ -226,14 +237,14 @@ def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) 
 
 
 def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key]) -> bool:
-    """Whether the name of a table in the table at `place` is the next part of a registry's, without quotation marks."""
+    """Whether a nested table is really the next part of a registry name that lacks its quotation marks."""
     if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
         return False
     return keys[name].schema.get("type") != "object" if name in keys else not question(name, keys)
 
 
 def _tables_in(table: Mapping[str, Any], keys: Mapping[str, Key]) -> list[str]:
-    """The rest of a name with dots, which TOML took for tables in tables."""
+    """The remaining parts of an unquoted name with dots, which TOML parsed as nested tables."""
     parts: list[str] = []
     while (
         len(table) == 1 and not table.keys() & keys.keys() and isinstance(inner := next(iter(table.values())), Mapping)
@@ -246,9 +257,9 @@ def _tables_in(table: Mapping[str, Any], keys: Mapping[str, Key]) -> list[str]:
 def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
     rules = {key: value for key, value in values.items() if key in POLICY_KEYS}
     for key in rules.keys() & {"include", "exclude"}:
-        rules[key] = tuple(_of_registry(name, pattern) for pattern in rules[key])
+        rules[key] = tuple(_repository_pattern(name, pattern) for pattern in rules[key])
     if "tag_rules" in rules:
-        rules["tag_rules"] = tuple((_of_registry(name, pattern), rule) for pattern, rule in rules["tag_rules"])
+        rules["tag_rules"] = tuple((_repository_pattern(name, pattern), rule) for pattern, rule in rules["tag_rules"])
     policy = replace(RegistryPolicy(), **rules)
     place = {key: value for key, value in values.items() if key in PLACE_KEYS}
     if not place:
@@ -264,7 +275,7 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
 
 
 def _endpoint(values: Mapping[str, Any]) -> Endpoint:
-    """Raises `TableError` for keys that do not fit each other."""
+    """Build an endpoint. Raises `TableError` if its certificate and key do not fit together."""
     certificate, key = values.get("client_certificate_file"), values.get("client_key_file")
     if key and not certificate:
         raise TableError(("client_key_file",), "effect only together with client_certificate_file")

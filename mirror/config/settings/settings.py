@@ -1,8 +1,8 @@
-"""What an operator can set: each setting once, with its meaning, its default and what it allows.
+"""Declares every setting of an agent, with its help text, its default and its parser, and loads them.
 
-A value comes from, in this order: a flag (`--peer-port 29991`), the environment (`SKVALLER_PEER_PORT=29991`), the
-file named by `--config` (TOML, `peer_port = 29991`), the default. A wrong one is refused with its name, the value and
-what is allowed; nothing starts with half its settings.
+A value comes from the first of these that has it: a flag (`--peer-port 29991`), the environment
+(`SKVALLER_PEER_PORT=29991`), the file named by `--config` (TOML, `peer_port = 29991`), the default. One invalid value
+stops the agent from starting. The error names the setting, the value and what is allowed.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _own_address(text: str) -> str:
     return text if text == AUTO else read_address(text)
 
 
-def _both_kinds(text: str) -> str:
+def _dual_stack_addresses(text: str) -> str:
     addresses = [read_address(each) for each in words(text)]
     if len(addresses) > 2 or len({":" in address for address in addresses}) < len(addresses):
         raise ValueError("an IPv4 or IPv6 address, or one of each with a comma between them")
@@ -162,7 +162,7 @@ class Settings:
         default="127.0.0.1",
     )
     advertise_address: str = option(
-        _both_kinds,
+        _dual_stack_addresses,
         "The address at which other nodes reach this one. Set it behind NAT, or if address is 0.0.0.0 or `::`. A "
         "dual-stack node can list one IPv4 and one IPv6 address, separated by a comma, with `::` as its address "
         "setting. Default: the value of address.",
@@ -555,39 +555,39 @@ class Settings:
 
     @property
     def peer_tls(self) -> TlsFiles | None:
-        """What peers speak TLS with, if they do."""
+        """The files for TLS between nodes, or None if it is off."""
         if self.peer_certificate is None or self.peer_key is None or self.peer_authority is None:
             return None
         return TlsFiles(self.peer_certificate, self.peer_key, self.peer_authority)
 
     @property
     def first_address(self) -> str:
-        """Where other nodes reach this one."""
+        """The address at which other nodes reach this one."""
         return self.advertise_address.partition(",")[0]
 
     @property
     def other_address(self) -> str:
-        """Where nodes reach it that cannot use the first one, if there is another."""
+        """The second address of a dual-stack node, or ""."""
         return self.advertise_address.partition(",")[2]
 
     @property
     def own_seed(self) -> str:
-        """What others would set as a seed to join through this agent."""
+        """The seed through which other nodes can join this agent."""
         host = f"[{self.first_address}]" if ":" in self.first_address else self.first_address
         return f"{host}:{self.router_port}"
 
 
 def unread(environment: Mapping[str, str]) -> list[str]:
-    """Remarks on variables that look like settings and are none."""
+    """Warnings about environment variables that look like settings but are unknown."""
     return unread_variables(environment, {CONFIG_VARIABLE, *(_variable(setting.name) for setting in fields(Settings))})
 
 
 def load(
     flags: Mapping[str, str], environment: Mapping[str, str], file: Path | None, content: str | None = None
 ) -> Settings:
-    """Make the settings; `flags` has the texts of those given, by name. Raises `SettingsError`.
+    """Load the settings. `flags` maps setting names to the text of their flags. Raises `SettingsError`.
 
-    `content` is what the file is about to have, if that is not there yet.
+    If `content` is passed, it is used instead of reading `file`, so that a file can be checked before it is written.
     """
     tables, texts = _read_file(file, content) if file is not None else ({}, {})
     known = {setting.name: setting for setting in fields(Settings)}
@@ -610,9 +610,10 @@ def _variable(name: str) -> str:
 
 
 def read_variable(environment: Mapping[str, str], name: str) -> str | None:
-    """The text of a variable, without the line ends that some files of variables leave in it.
+    """The value of an environment variable, without the line ends that some environment files leave in it.
 
-    None when it is empty, as templates leave it, or is the port of a Service, for which Kubernetes makes variables.
+    Returns None if it is empty, as templates often leave it. Also returns None for a value such as `tcp://...`:
+    Kubernetes creates such variables for each Service, and their names can collide with ours.
     """
     text = environment.get(name, "").strip("\t\r\n")
     return None if not text or _SERVICE_PORT.match(text) else text
@@ -628,7 +629,7 @@ def _parse(setting: Field[Any], text: str, where: str) -> Any:
 
 
 def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[str, Any]], dict[str, tuple[str, str]]]:
-    """The tables of registries, which are right, and the texts of all other settings in a file, each with its place."""
+    """Read a settings file. Returns its validated registry tables, and the text and location of each other setting."""
     try:
         text = file.read_text(encoding="utf-8-sig") if content is None else content
     except (OSError, UnicodeError) as error:
@@ -641,7 +642,7 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
     texts = {}
     known = {setting.name for setting in fields(Settings)}
     for name, value in document.items():
-        where = _place(file, text, (name,))
+        where = _location(file, text, (name,))
         if name not in known:
             raise SettingsError(f"{_line(file, text, (name,))}: unknown setting {name}{_advice(name, value, known)}")
         if name == "registries":
@@ -650,12 +651,12 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
             except TableError as error:
                 if len(error.keys) == 2 and error.keys[1] in known:
                     raise SettingsError(
-                        f"{_place(file, text, (name, *error.keys))} is not a rule for a registry: "
+                        f"{_location(file, text, (name, *error.keys))} is not a rule for a registry: "
                         f"move {error.keys[1]} above the first [table] of the file"
                     ) from error
                 if isinstance(error, UnknownKeyError):
                     raise SettingsError(f"{_line(file, text, (name, *error.keys))}: {error}") from error
-                raise SettingsError(f"{_place(file, text, (name, *error.keys))} takes {error}") from error
+                raise SettingsError(f"{_location(file, text, (name, *error.keys))} takes {error}") from error
             tables = value
         elif isinstance(value, list):
             texts[name] = ",".join(str(part) for part in value), where
@@ -674,13 +675,13 @@ def _advice(name: str, value: object, known: Collection[str]) -> str:
 
 
 def _missing_quotes(text: str) -> str:
-    """What to write where the name of a registry is no key without quotation marks."""
+    """Advice for a registry name that is invalid TOML without quotation marks, or "" if the text has none."""
     name = _UNQUOTED.search(text)
     return f'; a registry name with a colon or a star needs quotation marks: [registries."{name[1]}"]' if name else ""
 
 
-def _place(file: Path, text: str, keys: tuple[str, ...]) -> str:
-    """The place of a key in a file, in words."""
+def _location(file: Path, text: str, keys: tuple[str, ...]) -> str:
+    """The file, line and dotted name of a key, for an error message."""
     dotted = ".".join(key if key.isidentifier() else f'"{key}"' for key in keys)
     return f"{_line(file, text, keys)}: {dotted}"
 

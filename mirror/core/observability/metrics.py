@@ -1,11 +1,11 @@
-"""What an agent counts, as Prometheus metrics on a registry of its own (no globals, so tests can run many agents).
+"""An agent's Prometheus metrics. Each agent has its own collector registry, so one test process can run many.
 
-Everything comes from observers: of the HTTP edge (`FaceObserver`), of deliveries (`QuarantineObserver`), of the store,
-the event loop and the gossip node. A new event needs a counter here, a method of the observer that is told, and a line
-in `docs/metrics.md`, which a test compares with what an agent exports.
+Observers update the metrics: `FaceObserver` for each HTTP listener, `QuarantineObserver` for suspect content, and
+others for the store, the event loop and the gossip node. A new event needs a counter here, an observer method, and a
+line in `docs/metrics.md`, which a test compares with what an agent exports. The label `face` names the listener.
 
-Cardinality is bounded: nothing is labelled by peer, image or digest, and of the registries that clients name at most
-`REGISTRIES_MAX` have a label of their own.
+Cardinality is bounded: nothing is labelled by peer, image or digest, and at most `REGISTRIES_MAX` registries get a
+label of their own.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 REGISTRIES_MAX: Final = 32
-"""Registries with a label of their own, the first to be asked for; the others are `other`. Each costs some tens of
-series."""
+"""The first this many registries that clients request get their own label, and the rest share `other`. Each label costs
+a few dozen series.
+"""
 THROUGHPUT_BYTES_MIN: Final = 1_000_000
-"""Smaller contents say more of latency than of throughput."""
+"""The throughput of smaller objects is not recorded, because it mostly reflects latency."""
 
 PREFETCH_RESULTS: Final = ("present", "pulled", "refused", "disk", "deleted")
 INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
@@ -49,12 +50,12 @@ _FIRST_BYTE_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
 _THROUGHPUT_BYTES_S: Final = (1e6, 3e6, 1e7, 3e7, 1e8, 2e8, 4e8, 8e8, 1.6e9, 3.2e9)
 _LAG_S: Final = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 3, 10)
 
-# Without this each counter has a second series, which says when it was made: twice the scrape for nothing.
+# Otherwise each counter has a second series with its creation time, which doubles the size of a scrape.
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
 
 class Metrics:
-    """All numbers of one agent; `render` gives the text that Prometheus scrapes. `zone` is this node's."""
+    """All metrics of one agent. `zone` is this node's zone, and `render` returns the text that Prometheus scrapes."""
 
     def __init__(self, zone: str = "", version: str = "") -> None:  # noqa: PLR0915 (one line for each metric)
         self.registry = CollectorRegistry()
@@ -62,7 +63,7 @@ class Metrics:
         self.repeats = Repeats()
         self._outage_pulls = 0
         self._registries: set[str] = set()
-        self._faces: dict[str, FaceObserver] = {}
+        self._listeners: dict[str, FaceObserver] = {}
         self.requests = self._counter(
             "requests", "Responses, by status class, source and registry.", "face", "status", "source", "registry"
         )
@@ -181,11 +182,11 @@ class Metrics:
         return Histogram(f"skvaller_{name}", help_text, labels, buckets=tuple(buckets), registry=self.registry)
 
     def face(self, name: str) -> FaceObserver:
-        """The observer of one HTTP face: `client` or `peer`."""
-        return self._faces.setdefault(name, FaceObserver(self, name))
+        """The observer of one HTTP listener: `client` or `peer`."""
+        return self._listeners.setdefault(name, FaceObserver(self, name))
 
     def quarantine(self) -> QuarantineObserver:
-        """The observer of what became of deliveries."""
+        """The observer that counts suspect and corrupt objects."""
         return QuarantineObserver(self)
 
     def fetched(self, registry: str, size: int) -> None:
@@ -201,19 +202,19 @@ class Metrics:
         self._store_event(type(event).__name__).inc()
 
     def watch_store(self, answers: Callable[[], bool]) -> None:
-        """Export whether the store's runtime answers; it is read at each scrape."""
+        """Export whether containerd responds. It is read at each scrape."""
         self.store_answers.set_function(answers)
 
     def show_mirroring(self, mirroring: Callable[[], bool]) -> None:
-        """Export whether anything is mirrored; it is read at each scrape."""
+        """Export whether mirroring is on. It is read at each scrape."""
         self.mirroring.set_function(mirroring)
 
     def count_transfers(self, transfers: Callable[[], int]) -> None:
-        """Export how many objects are in flight; it is read at each scrape."""
+        """Export the number of downloads in progress. It is read at each scrape."""
         self.transfers.set_function(transfers)
 
     def prefetching(self, waiting: Callable[[], int]) -> PrefetchObserver:
-        """The observer of prefetching; how many images are `waiting` is read at each scrape."""
+        """The observer of prefetching. The number of `waiting` images is read at each scrape."""
         self.prefetch_waiting.set_function(waiting)
         return PrefetchObserver(self)
 
@@ -222,11 +223,11 @@ class Metrics:
         self.containers.labels("here" if was_here else "pulled").inc()
 
     def live(self) -> LiveObserver:
-        """The observer of the settings in force."""
+        """The observer that counts reloads of the settings."""
         return LiveObserver(self)
 
     def collect_from(self, node: Node) -> None:
-        """Export the numbers that the gossip node keeps itself; they are read at each scrape."""
+        """Export the gossip node's own counters and gauges. They are read at each scrape."""
         collector: Collector = GossipCollector(node)
         self.registry.register(collector)
 
@@ -239,7 +240,7 @@ class Metrics:
         self._outage_pulls += 1
 
     def totals(self) -> Totals:
-        """What this agent has done since it started."""
+        """The agent's totals since it started."""
         served, pulls = sum(self.client_bytes().values()), self.client_pulls()
         failed = [
             sample
@@ -257,8 +258,8 @@ class Metrics:
         )
 
     def client_bytes(self) -> dict[str, int]:
-        """How many bytes of content clients got so far, by source."""
-        self._count_moving()
+        """The content bytes served to clients so far, by source."""
+        self._count_in_progress()
         by_source: dict[str, int] = {}
         for sample in _samples(self.bytes):
             if sample.labels["face"] == "client":
@@ -267,24 +268,24 @@ class Metrics:
         return by_source
 
     def peer_bytes_given(self) -> int:
-        """How many bytes of content other nodes got so far."""
-        self._count_moving()
+        """The content bytes served to other nodes so far."""
+        self._count_in_progress()
         return int(sum(sample.value for sample in _samples(self.bytes) if sample.labels["face"] == "peer"))
 
     def client_pulls(self) -> dict[str, int]:
-        """How many images clients got so far, by where their manifest came from."""
+        """The number of images that clients have pulled so far, by the source of their manifest."""
         return {sample.labels["source"]: int(sample.value) for sample in _samples(self.pulls) if sample.value}
 
     def new_containers(self) -> dict[str, int]:
-        """How many containers are new since the start, by whether their image was `here` or was `pulled` for them."""
+        """The number of containers started so far, by whether their image was already `here` or was `pulled`."""
         return {sample.labels["image"]: int(sample.value) for sample in _samples(self.containers)}
 
     def fetched_bytes(self) -> int:
-        """How many bytes came from registries so far."""
+        """The bytes downloaded from registries so far."""
         return int(sum(sample.value for sample in _samples(self.upstream_bytes)))
 
     def uploads_now(self) -> int:
-        """How many upload slots are taken."""
+        """The number of upload slots in use."""
         return int(sum(sample.value for sample in _samples(self.uploads)))
 
     def registry_label(self, registry: str) -> str:
@@ -296,18 +297,18 @@ class Metrics:
         return registry
 
     def refusals(self, face: str, *reasons: str) -> int:
-        """How many requests a face turned away for these reasons."""
+        """The number of requests that a listener has refused for these reasons."""
         name = "skvaller_refused_requests_total"
         counts = (self.registry.get_sample_value(name, {"face": face, "reason": reason}) for reason in reasons)
         return int(sum(count or 0 for count in counts))
 
     def render(self) -> bytes:
         """The exposition in Prometheus' text format."""
-        self._count_moving()
+        self._count_in_progress()
         return prometheus_client.generate_latest(self.registry)  # loaded at the first scrape
 
-    def _count_moving(self) -> None:
-        for face in self._faces.values():
+    def _count_in_progress(self) -> None:
+        for face in self._listeners.values():
             face.count_moving()
 
 
@@ -316,18 +317,18 @@ def _samples(metric: Counter | Gauge) -> Iterable[Sample]:
 
 
 class FaceObserver:
-    """Counts what one HTTP face does (a `mirror.core.content.trace.Observer`, and that of its doors)."""
+    """Counts the requests of one HTTP listener (a `mirror.core.content.trace.Observer`), and its refusals."""
 
     def __init__(self, metrics: Metrics, face: str) -> None:
         self._metrics = metrics
         self._face = face
-        self._requests = cache(partial(metrics.requests.labels, face))  # finding a series takes longer than to count
+        self._requests = cache(partial(metrics.requests.labels, face))  # a label lookup costs more than counting
         self._bytes = cache(partial(metrics.bytes.labels, face))
         self._first_byte = cache(metrics.first_byte.labels)
         self._pulls = cache(metrics.pulls.labels)
         self._throughput = cache(metrics.throughput.labels)
         self._counted: dict[ResponseRecord, int] = {}
-        """The answers that are being given, and how many of their bytes are counted."""
+        """The responses in progress, and how many of their bytes have been counted."""
 
     def noted(self, step: Step) -> None:
         """Count a step that was taken for a request."""
@@ -344,7 +345,7 @@ class FaceObserver:
             metrics.resumes.labels(step.source).inc()
 
     def answered(self, answer: ResponseRecord) -> None:
-        """Count a status line."""
+        """Count a response when its status line is sent."""
         source = answer.source
         self._requests(f"{answer.status // 100}xx", source, self._registry(answer)).inc()
         if answer.content is None:
@@ -354,12 +355,12 @@ class FaceObserver:
             self._first_byte(source, self._zone(answer)).observe(answer.first_byte_s)
 
     def count_moving(self) -> None:
-        """Count what went out by now of answers that go on, so that a rate follows a large object while it moves."""
+        """Count the bytes sent so far by responses in progress, so that rates are right during a long transfer."""
         for answer in self._counted:
             self._count(answer)
 
     def ended(self, answer: ResponseRecord) -> None:
-        """Count the bytes of an answer that has ended."""
+        """Count a response that has ended, with its remaining bytes."""
         metrics, source, size = self._metrics, answer.source, answer.progress()
         self._count(answer)
         del self._counted[answer]
@@ -374,11 +375,11 @@ class FaceObserver:
             self._throughput(source, self._zone(answer)).observe(size / took_s)
 
     def refused(self, reason: str) -> None:
-        """Count a request turned away before it was read."""
+        """Count a request that was refused before it was read."""
         self._metrics.refused.labels(self._face, reason).inc()
 
     def uploading(self, uploads: int) -> None:
-        """So many upload slots are taken now."""
+        """Record the number of upload slots in use."""
         self._metrics.uploads.set(uploads)
 
     def _count(self, answer: ResponseRecord) -> None:
@@ -399,28 +400,28 @@ class FaceObserver:
 
 
 def _is_image(answer: ResponseRecord) -> bool:
-    """Whether this was an image's own manifest: of an index clients get one more manifest, which counts."""
+    """Whether the response was an image manifest. An index is not counted, because the client fetches one next."""
     is_manifest = answer.request is not None and answer.request.kind is Kind.MANIFEST
     return is_manifest and answer.content is not None and answer.content.descriptor.media_type not in INDEXES
 
 
 class QuarantineObserver:
-    """Counts deliveries that came to nothing (a `mirror.p2p.peers.quarantine.SuspicionObserver`)."""
+    """Counts suspect and corrupt objects (a `mirror.p2p.peers.quarantine.SuspicionObserver`)."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
 
     def suspected(self) -> None:
-        """Count a delivery that was not committed."""
+        """Count an object that was served in full but that the runtime did not commit."""
         self._metrics.suspected.inc()
 
     def blamed(self) -> None:
-        """Count wrong bytes."""
+        """Count an object that did not match its digest."""
         self._metrics.blamed.inc()
 
 
 class LiveObserver:
-    """Counts reloads (a `mirror.config.reload.LiveObserver`)."""
+    """Counts reloads of the settings."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -431,7 +432,7 @@ class LiveObserver:
 
 
 class PrefetchObserver:
-    """Counts what becomes of images that were to be fetched ahead (a `mirror.prefetch.worker.Observer`)."""
+    """Counts the results of prefetch jobs (a `mirror.prefetch.worker.Observer`)."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -442,5 +443,5 @@ class PrefetchObserver:
         self._metrics.prefetched_bytes.inc(size)
 
     def gave_way(self) -> None:
-        """Count a pause."""
+        """Count a pause for a pod's pull."""
         self._metrics.prefetch_pauses.inc()
