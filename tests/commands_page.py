@@ -1,4 +1,4 @@
-"""The table of `docs/commands.md`, made from the command line's parser. `python -m tests.commands_page` writes it."""
+"""The manual's table of commands, made from the command line's parser. `python -m tests.commands_page` writes it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mirror.cli import make_parser
 from mirror.commands.overview import GROUPS
 from tests.settings_page import write_sections
 
-PAGE = Path(__file__).parent.parent / "docs" / "commands.md"
+PAGE = Path(__file__).parent.parent / "docs" / "reference" / "commands.md"
 HEAD = "| command | what it does | flags |\n|---|---|---|\n"
 
 
@@ -49,7 +49,7 @@ def _word(action: argparse.Action) -> str:
 
 def _flags(name: str, parser: argparse.ArgumentParser) -> str:
     if name == "serve":
-        return "`--config`, and one for each [setting](configuration.md#settings)"
+        return "`--config`, and one for each [setting](settings.md)"
     return ", ".join(f"`{flag}`" for flag in flags(parser))
 
 

@@ -1,6 +1,6 @@
 """What an agent exports, read from its own metrics: for the tests that hold documents, dashboards and alerts to it.
 
-`python -m tests.exported` brings the table of `docs/metrics.md` up to date.
+`python -m tests.exported` brings the table of `docs/reference/metrics.md` up to date.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from gossip import Config, Node
 from mirror.core.observability.metrics import Metrics
 
-PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
+PAGE = Path(__file__).parent.parent / "docs" / "reference" / "metrics.md"
 TABLE = "|---|---|---|---|"
 
 PROCESS = frozenset(
@@ -72,7 +72,7 @@ def _of(name: str, kind: str, labels: tuple[str, ...], text: str) -> Exported:
 
 
 def documented(each: Exported) -> str:
-    """The line of `docs/metrics.md` about a metric."""
+    """The line of `docs/reference/metrics.md` about a metric."""
     labels = ", ".join(f"`{label}`" for label in each.labels)
     return f"| `{each.name}` | {each.kind} | {labels} | {each.text} |"
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from mirror.config.reload import RELOADED
 from mirror.config.settings.groups import grouped_settings
 from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from tests.manual import DOCS
 
-DOCS = Path(__file__).parent.parent / "docs"
-PAGE = DOCS / "configuration.md"
+PAGE = DOCS / "reference" / "settings.md"
 HEAD = "| setting | default | restart needed | meaning |\n|---|---|---|---|\n"
-REGISTRIES_PAGE = DOCS / "registries.md"
+REGISTRIES_PAGE = DOCS / "reference" / "registry-rules.md"
 REGISTRIES_HEAD = "| key | meaning |\n|---|---|\n"
 
 

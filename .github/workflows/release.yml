@@ -1,4 +1,4 @@
-# A tag vX.Y.Z releases that version. docs/releasing.md says what comes before and after.
+# A tag vX.Y.Z releases that version. docs/internals/releasing.md says what comes before and after.
 name: release
 on:
   push:

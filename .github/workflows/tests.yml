@@ -26,7 +26,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: pip install tox
-      - run: tox -e lint,types,protos
+      - run: tox -e lint,types,protos,docs
 
   demo:
     name: the README's first command

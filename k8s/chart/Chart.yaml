@@ -1,6 +1,6 @@
 apiVersion: v2
 name: skvaller
-description: A stateless, cluster-local mirror for OCI images, one agent on each node.
+description: A peer-to-peer mirror for container images, with one agent on each node.
 type: application
 version: 0.4.0
 appVersion: 0.4.0

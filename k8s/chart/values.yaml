@@ -10,7 +10,7 @@ commonLabels: {}
 image:
   # The image repository. No image is published yet: build one from k8s/Dockerfile and push it.
   # A new node pulls this image without the mirror. So that nodes can join during an outage of your workloads' registry,
-  # use another registry, or preload the image on the nodes (k8s/README.md).
+  # use another registry, or preload the image on the nodes (docs/guides/new-nodes.md).
   repository: registry.example.com/skvaller
   # The image tag. Defaults to the chart's appVersion.
   tag: ""
@@ -65,7 +65,7 @@ ports:
   metrics: 29994
 
 # Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. Configure
-# each node with `skvaller configure --runtime podman` (docs/runtimes.md).
+# each node with `skvaller configure --runtime podman` (docs/guides/podman.md).
 registryPorts: []
 
 containerd:
@@ -105,8 +105,9 @@ hosts:
 registries: []
 
 # The agents' configuration file, in TOML: per-registry rules for mirroring, tags and private images
-# (docs/registries.md). It cannot be combined with `registries`, and the chart's other values take precedence. Agents
-# reload it shortly after Kubernetes updates it on their node. Helm does not check it: use `skvaller serve --check`.
+# (docs/reference/registry-rules.md). It cannot be combined with `registries`, and the chart's other values take
+# precedence. Agents reload it shortly after Kubernetes updates it on their node. Helm does not check it: use
+# `skvaller serve --check`.
 config: ""
 
 # A ConfigMap in the release's namespace with CA certificates for `registries`. It is mounted at /etc/skvaller/ca.
@@ -148,8 +149,8 @@ extraVolumeMounts: []
 # How many agents a rolling update replaces at a time: a number, or a percentage such as 10%.
 maxUnavailable: 1
 
-# The agent's resources, which are enough for 2,000 nodes (docs/performance.md). Memory usage also shows page cache for
-# the layers it serves, which the kernel reclaims under pressure.
+# The agent's resources, which are enough for 2,000 nodes (docs/internals/benchmarks.md). Memory usage also shows
+# page cache for the layers it serves, which the kernel reclaims under pressure.
 resources:
   requests:
     cpu: 50m
@@ -192,7 +193,7 @@ affinity:
 # node as starting and does not add another.
 startupTaint: ""
 
-# Pull images before pods need them. See docs/prefetch.md.
+# Pull images before pods need them. See docs/guides/prefetching.md.
 prefetch:
   # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100. The registry sends one copy.
   # Agents reload the list when it changes.
@@ -200,7 +201,7 @@ prefetch:
   # Prefetching stops at this disk usage, in percent. The kubelet starts deleting images at 85.
   diskPercentMax: 75
   # A pull secret in the release's namespace for private images. Every pod on a node can use a prefetched image, even
-  # without a pull secret (docs/prefetch.md).
+  # without a pull secret (docs/guides/prefetching.md).
   pullSecret: ""
   # Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch and
   # unpack it, so that later pods do not wait. Either true, or a list of repositories such as [quay.io/team/*].
@@ -213,7 +214,7 @@ prefetch:
   # The minimum number of nodes that hold each image in use, spread over zones. 0 disables this.
   copies: 0
 
-# Put images into the cluster without a registry, as skvaller.internal/NAME:TAG. See docs/push.md.
+# Put images into the cluster without a registry, as skvaller.internal/NAME:TAG. See docs/guides/push.md.
 push:
   enabled: false
   # Disk space for pushed images on each node, below stateDir. The kubelet cannot free it.
@@ -229,7 +230,7 @@ push:
   # On OpenShift, create the mirror sets that send CRI-O to the agent for these names, without a fallback.
   mirrorSets: false
 
-# A mirror for builds and CI jobs in pods, behind the Service RELEASE-jobs. See docs/ci-jobs.md.
+# A mirror for builds and CI jobs in pods, behind the Service RELEASE-jobs. See docs/guides/ci-jobs.md.
 jobs:
   enabled: false
   # The registries whose public images it serves.

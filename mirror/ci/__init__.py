@@ -1,4 +1,4 @@
-"""Job agents: agents in ordinary pods, which serve builds and CI jobs in other pods (`docs/ci-jobs.md`).
+"""Job agents: agents in ordinary pods, which serve builds and CI jobs in other pods (`docs/guides/ci-jobs.md`).
 
 A job agent is a member like any other, with the layout store. Its clients are not trusted, so they get two listeners of
 their own, without the local API (`listeners`). One serves public images to anyone (`rules`, `public`, `proofs`). The

@@ -320,7 +320,7 @@ def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, r
             if known and current not in known:
                 raise InstallError(
                     f"{file} already holds another secret. To join the other cluster, remove that file and try again. "
-                    "To rotate the secret of a running cluster, see docs/operations.md."
+                    "To rotate the secret of a running cluster, see docs/guides/rotate-the-secret.md."
                 )
         elif there is None and settings.seeds:
             raise InstallError(

@@ -88,5 +88,5 @@ def test_only_the_named_namespaces_reach_the_push_port() -> None:
 def test_helm_prints_the_buildkit_configuration_of_the_manual() -> None:
     notes = helm("install", "skvaller", CHART, "--namespace=skvaller", "--dry-run=client", ON, PUSH, major=4)
     printed = notes.partition("buildkitd.toml:")[2].partition("Jobs can push")[0]
-    documented = (ROOT / "docs" / "ci-jobs.md").read_text().partition("```toml")[2].partition("```")[0]
+    documented = (ROOT / "docs" / "guides" / "ci-jobs.md").read_text().partition("```toml")[2].partition("```")[0]
     assert tomllib.loads(printed) == tomllib.loads(documented) != {}

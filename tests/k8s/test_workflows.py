@@ -61,7 +61,9 @@ def test_a_command_that_fails_before_a_pipe_ends_the_job(workflow: Path) -> None
 
 def test_the_setup_instructions_allow_every_action() -> None:
     owners = {owner for each in WORKFLOWS for owner in re.findall(r"uses: ([\w-]+)/", each.read_text())}
-    [sentence] = re.findall(r"Allow actions from GitHub[^.]*", (ROOT / "docs" / "releasing.md").read_text())
+    [sentence] = re.findall(
+        r"Allow actions from GitHub[^.]*", (ROOT / "docs" / "internals" / "releasing.md").read_text()
+    )
     assert set(re.findall(r"`(.+?)`", sentence)) == owners - {"actions"}
 
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent.parent
-GUIDE = ROOT / "docs" / "architecture.md"
+GUIDE = ROOT / "docs" / "internals" / "architecture.md"
 
 
 def modules_named() -> set[str]:
@@ -35,6 +35,6 @@ def test_each_section_names_its_modules() -> None:
 
 
 def test_each_of_the_ten_steps_of_a_pull_names_one_file() -> None:
-    steps = re.findall(r"^\| (\d+)\. .* \| \[`(\S+)`\]\(\.\./mirror/\2\) \|$", GUIDE.read_text(), re.MULTILINE)
+    steps = re.findall(r"^\| (\d+)\. .* \| `mirror/(\S+)` \|$", GUIDE.read_text(), re.MULTILINE)
     assert [int(number) for number, _ in steps] == list(range(1, 11))
     assert all((ROOT / "mirror" / file).is_file() for _, file in steps)

@@ -18,7 +18,7 @@ from tests.k8s.tools import CHART, ROOT
 if TYPE_CHECKING:
     from pathlib import Path
 
-README: Final = ROOT / "k8s" / "README.md"
+PLATFORMS: Final = ROOT / "docs" / "guides" / "platforms.md"
 VALUES_FILES: Final = sorted((ROOT / "k8s" / "values").glob("*.yaml"))
 DEFAULTS: Final[dict[str, Any]] = yaml.safe_load((CHART / "values.yaml").read_text())
 SCHEMA: Final = json.loads((CHART / "values.schema.json").read_text())
@@ -55,8 +55,8 @@ def test_the_schema_knows_every_value() -> None:
     assert SCHEMA["properties"].keys() - {"global", "enabled"} == DEFAULTS.keys()
 
 
-def test_the_readme_names_every_values_file() -> None:
-    rows = re.findall(r"^\| (`[a-z0-9]+\.yaml`.*?) \|", README.read_text(), re.MULTILINE)
+def test_the_guide_to_platforms_names_every_values_file() -> None:
+    rows = re.findall(r"^\| (`[a-z0-9]+\.yaml`.*?) \|", PLATFORMS.read_text(), re.MULTILINE)
     assert sorted(re.findall(r"`(.+?)`", "".join(rows))) == [file.name for file in VALUES_FILES]
 
 

@@ -19,28 +19,31 @@ from mirror.config.settings.settings import Settings
 from tests.commands_page import PAGE as COMMANDS_PAGE
 from tests.commands_page import commands, table
 from tests.exported import exported
+from tests.manual import DOCS, ROOT
+from tests.manual import PAGES as ALL_PAGES
 from tests.unit.test_chart_files import DEFAULTS, leaves
 
-ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/*.md"), *ROOT.glob("k8s/**/*.md")]
+PAGES = [page for page in ALL_PAGES if page.name != "CHANGELOG.md"]  # it also names what no longer exists
 SETTINGS = {setting.name: setting.default for setting in fields(Settings)}
 PORTS = {str(default) for name, default in SETTINGS.items() if name.endswith("_port")}
 EXAMPLES = {"29996", "29997"}
 """Ports for one registry each, which have no default."""
-MISSPELT = "CLIENT_PROT"
-"""An example of what the agent finds out."""
 LABEL = "skvaller cluster secret"
 """What keys are derived with, and no command."""
 OTHERS = {
     "concurrent_layer_fetch_buffer",
     "config_path",
     "discard_unpacked_layers",
+    "image_pull_progress_timeout",
+    "max_concurrent_downloads",
     "override_path",
     "sandbox_image",
     "skip_verify",
     "use_local_image_pull",
 }
 """Names of containerd's."""
+NO_KEYS = {"gossip", "metrics", "python-api"}
+"""Pages whose names are labels or Python names."""
 
 every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -85,16 +88,15 @@ def test_every_setting_variable_metric_and_port_exists(page: Path) -> None:
         *SETTINGS,
         "config",
         "push_token",
-        MISSPELT.lower(),
     }
     assert set(re.findall(r"\b299\d\d\b", text)) <= PORTS | EXAMPLES
 
 
-@pytest.mark.parametrize(
-    "name", ["configuration", "doctor", "operations", "registries", "runtimes", "models", "security"]
-)
-def test_every_key_that_the_pages_for_operators_name_exists(name: str) -> None:
-    page = ROOT / "docs" / f"{name}.md"
+FOR_OPERATORS = [page for page in DOCS.rglob("*.md") if page.parent.name != "internals" and page.stem not in NO_KEYS]
+
+
+@pytest.mark.parametrize("page", sorted(FOR_OPERATORS), ids=lambda page: page.stem)
+def test_every_key_that_the_pages_for_operators_name_exists(page: Path) -> None:
     named = {word for line in code(page) for word in re.findall(r"^([a-z]+(?:_[a-z]+)+)(?: = .*)?$", line)}
     assert {word for word in named if not word.startswith(("test_", "skvaller_"))} <= {
         *SETTINGS, *POLICY_KEYS, *PLACE_KEYS, *OTHERS
@@ -128,7 +130,7 @@ def test_the_page_of_commands_has_every_command_with_its_flags() -> None:
 
 
 def test_every_port_is_in_the_list_of_ports() -> None:
-    ports = (ROOT / "docs" / "operations.md").read_text().partition("\n## Ports\n")[2].partition("\n## ")[0]
+    ports = (DOCS / "concepts" / "security.md").read_text().partition("\n## Ports\n")[2].partition("\n## ")[0]
     assert {port for port in PORTS if port not in ports} == set()
 
 
@@ -144,7 +146,7 @@ def test_the_reader_of_commands_finds_what_is_there() -> None:
 
 def test_every_finding_of_the_doctor_is_explained() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "mirror" / "admin" / "doctor").glob("*.py"))
-    section = (ROOT / "docs" / "doctor.md").read_text().partition("## Findings")[2]
+    section = (ROOT / "docs" / "reference" / "doctor.md").read_text().partition("## Findings")[2]
     listed = [
         name for row in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)
     ]

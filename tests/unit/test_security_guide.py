@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields
-from pathlib import Path
 
 from mirror.config.settings.settings import Settings
+from tests.manual import PAGES, ROOT
 
-ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs" / "security.md").read_text()
+PAGE = (ROOT / "docs" / "concepts" / "security.md").read_text()
 TABLES = PAGE.partition("## How private images are protected")[0]
 ROWS = re.findall(r"^\| .*\|\n(?!\|---)", TABLES, re.MULTILINE)
 
@@ -32,11 +31,16 @@ def test_every_port_and_every_setting_that_is_named_is_one() -> None:
 def test_it_says_what_the_agent_and_local_processes_can_do() -> None:
     assert "The agent runs as root, with containerd's socket." in PAGE
     assert "every process on a node can pull every image that the cluster holds" in PAGE
-    assert "(docs/security.md)" in (ROOT / "SECURITY.md").read_text()
+    assert "(docs/concepts/security.md)" in (ROOT / "SECURITY.md").read_text()
 
 
 def test_prefetched_private_images_need_the_rule_as_well_as_the_kubelets_policy() -> None:
-    section = (ROOT / "docs" / "prefetch.md").read_text().partition("## Private images")[2].partition("\n## ")[0]
+    section = (
+        (ROOT / "docs" / "guides" / "prefetching.md")
+        .read_text()
+        .partition("## Private images")[2]
+        .partition("\n## ")[0]
+    )
     assert "AlwaysVerify" in section
     assert 'authorize = "upstream"' in section
 
@@ -44,5 +48,5 @@ def test_prefetched_private_images_need_the_rule_as_well_as_the_kubelets_policy(
 def test_no_page_puts_a_secret_on_a_command_line() -> None:
     """Every user of a machine can read the arguments of its processes."""
     exposing = re.compile(r"--from-literal|--patch[ =].*\$\(|--(?:docker-)?password[ =]|Bearer \$|--user \S+:")
-    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("k8s/**/*.md")):
+    for page in PAGES:
         assert not exposing.findall(page.read_text()), page

@@ -7,7 +7,7 @@
 {{- /* The cache shrinks when the node's disk gets full, so a quarter is requested: default EKS nodes have only 18 GB. */}}
 {{- $diskRequest := printf "%dM" (mul .Values.jobs.diskGigabytes 250) }}
 {{- $usesApi := or .Values.seeding.lease (include "skvaller.makesSecret" .) }}
-# Agents for builds and CI jobs (docs/ci-jobs.md): ordinary pods, without access to their node.
+# Agents for builds and CI jobs (docs/guides/ci-jobs.md): ordinary pods, without access to their node.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -470,7 +470,7 @@ def check_private(facts: NodeFacts) -> Iterator[Finding]:
                 Level.WARNING,
                 f"Other nodes protect {rule['registry']}, and this node's own rules do not.",
                 "It is protected here as well, until the nodes that have the rule are gone.",
-                "Give all nodes the same rules (docs/registries.md).",
+                "Give all nodes the same rules (docs/guides/private-registries.md).",
             )
         if rule["credentials"]:
             yield Finding(

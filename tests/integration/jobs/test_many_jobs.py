@@ -81,7 +81,9 @@ class Jobs:
         await all_agree([*self.cluster.agents, self.agent])
 
         self.mirror, hub = f"{pod.address}:{MIRROR_PORT}", self.hub.url.removeprefix("https://")
-        [text] = re.findall(r"\[\[registry]].*?(?=```)", (ROOT / "docs" / "ci-jobs.md").read_text(), re.DOTALL)
+        [text] = re.findall(
+            r"\[\[registry]].*?(?=```)", (ROOT / "docs" / "guides" / "ci-jobs.md").read_text(), re.DOTALL
+        )
         assert text.count('location = "docker.io"') == 1
         text = text.replace('location = "docker.io"', f'prefix = "docker.io"\nlocation = "{hub}"')
         (self.directory / "registries.conf").write_text(text.replace("skvaller-jobs.skvaller.svc", pod.address))

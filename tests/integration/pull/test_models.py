@@ -1,4 +1,4 @@
-"""Models as OCI artifacts: what docs/models.md says to type, with a real oras, and a real kit where it is on PATH."""
+"""Models as OCI artifacts: the commands of the guide to models, with a real oras and a real kit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WEIGHTS = 20_000_000
 
 def pages_commands(program: str) -> list[str]:
     """The commands of the page that begin with a program's name, each once."""
-    found = re.findall(rf"^({program} .*)$", (ROOT / "docs" / "models.md").read_text(), re.MULTILINE)
+    found = re.findall(rf"^({program} .*)$", (ROOT / "docs" / "guides" / "models.md").read_text(), re.MULTILINE)
     return list(dict.fromkeys(found))
 
 

@@ -1,6 +1,6 @@
 """Real clients make the same random changes to an agent and to docker-registry. Then both must serve the same.
 
-The intended differences are in docs/push.md. Two of them matter here: the agent keeps no manifest that has lost its
+The manual lists the intended differences. Two of them matter here: the agent keeps no manifest that has lost its
 tag, and it removes referrers with their subject. For a longer run: `PUSH_MODEL_SEED=7 PUSH_MODEL_STEPS=300 pytest ...`.
 """
 

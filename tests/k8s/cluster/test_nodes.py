@@ -157,14 +157,14 @@ class Cluster:
 
         await until(ready, START_S_MAX)
 
-    async def follow(self, heading: str, directory: Path, block: int = 0, page: str = "k8s/README.md") -> str:
+    async def follow(self, page: str, heading: str, directory: Path, block: int = 0) -> str:
         """What the commands print that a page has below a heading, run in a directory as they stand there."""
-        section = (ROOT / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        section = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         environment = {
             "KUBECONFIG": str(self.plane.kubeconfig),
             "PATH": f"{helm_program().parent}:{os.environ['PATH']}",
         }
-        script = f"set -e; cd '{directory}'\n{section.split('```')[2 * block + 1]}"
+        script = f"set -e; cd '{directory}'\n{section.split('```')[2 * block + 1].removeprefix('sh')}"
         return await run("bash", "-c", script, environment=environment, timeout_s=2 * START_S_MAX)
 
     async def load(self, image: Image, name: str) -> None:
@@ -302,12 +302,13 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     # Kubernetes copies the zone's label of a node to its pods, and the agent knows it from there.
     assert all(node.name in members and f"zone-{node.name}" in members for node in cluster.nodes)
 
-    # What the README says to type does what it says.
-    assert "skvaller_gossip_members_normal 2.0" in await cluster.follow("Verify", tmp_path, block=1)
-    await cluster.follow("Upgrade", ROOT, block=1)
+    # What the manual says to type does what it says.
+    metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=1)
+    assert "skvaller_gossip_members_normal 2.0" in metrics
+    await cluster.follow("guides/upgrade.md", "Upgrade", ROOT, block=1)
     await cluster.rolled_out()
     secret = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
-    await cluster.follow("Rotate the secret", tmp_path, page="docs/operations.md")
+    await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)
     await cluster.rolled_out()
     rotated = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
     assert rotated != secret
@@ -546,8 +547,9 @@ async def test_a_pod_mounts_a_model_as_a_volume_and_the_second_nodes_copy_comes_
     await cluster.install(**{"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"})
     await cluster.rolled_out()
 
-    # As docs/models.md says: its commands make the image, and its pod mounts it.
-    commands, manifest = re.findall(r"```(?:yaml)?\n(.*?)```", (ROOT / "docs" / "models.md").read_text(), re.DOTALL)[:2]
+    # As docs/guides/models.md says: its commands make the image, and its pod mounts it.
+    guide = (ROOT / "docs" / "guides" / "models.md").read_text()
+    commands, manifest = re.findall(r"```(?:yaml)?\n(.*?)```", guide, re.DOTALL)[:2]
     weights = os.urandom(20 * MEGABYTE)
     (tmp_path / "model.safetensors").write_bytes(weights)
     place = registry.url.removeprefix("http://")

@@ -155,4 +155,7 @@ async def test_the_first_releases_wrappers_pass_a_blob_on_and_count_it():
 def test_the_documented_api_is_what_the_mirror_exports():
     mirror = import_module("mirror")
     assert [getattr(mirror, name).__name__ for name in mirror.__all__] == mirror.__all__
-    assert ", ".join(f"`{name}`" for name in mirror.__all__) in (HERE.parents[2] / "docs" / "python-api.md").read_text()
+    assert (
+        ", ".join(f"`{name}`" for name in mirror.__all__)
+        in (HERE.parents[2] / "docs" / "reference" / "python-api.md").read_text()
+    )

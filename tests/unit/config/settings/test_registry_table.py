@@ -165,8 +165,15 @@ def test_a_wrong_key_is_refused_with_its_line_its_name_and_what_is_allowed(
     assert allowed in str(refusal.value)
 
 
+def test_the_guide_to_private_registries_ends_with_the_rule_that_opens_in_an_outage(tmp_path: Path) -> None:
+    page = (Path(__file__).parents[4] / "docs" / "guides" / "private-registries.md").read_text()
+    file = tmp_path / "skvaller.toml"
+    file.write_text(re.findall(r"^```toml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[-1])
+    assert load({}, {}, file).registries["registry.corp"].policy.unreachable is Unreachable.OPEN
+
+
 def test_the_examples_of_the_documentation_mean_what_it_says(tmp_path: Path, pem: Path) -> None:
-    page = (Path(__file__).parents[4] / "docs" / "registries.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "reference" / "registry-rules.md").read_text()
     file, read = tmp_path / "skvaller.toml", []
     for example in re.findall(r"^```toml\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
         file.write_text(example.replace("/etc/ssl/corp.pem", str(pem)))
@@ -180,7 +187,6 @@ def test_the_examples_of_the_documentation_mean_what_it_says(tmp_path: Path, pem
         (name, policy.of(name).tags.value, policy.of(name).authorize.value)
         for name in ("docker.io", "git.corp", "registry.corp")
     ]
-    assert read[-1]["registry.corp"].policy.unreachable is Unreachable.OPEN
 
 
 def test_tables_that_are_no_tables_are_refused() -> None:

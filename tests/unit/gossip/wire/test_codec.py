@@ -317,7 +317,7 @@ def test_damage_to_what_is_compared_or_sent_in_parts_is_refused(frames: list[byt
 
 
 def shown(frames: list[bytes]) -> str:
-    """Frames as `docs/wire-format.md` shows them: a line each, the topic and the header as text, payload in hex."""
+    """Frames as the manual shows them: a line each, the topic and the header as text, payload in hex."""
     topic, header, *payload = frames
     return "\n".join([topic.decode(), header.decode(), *(hexadecimal(frame) for frame in payload)])
 
@@ -330,6 +330,6 @@ def hexadecimal(frame: bytes) -> str:
 
 @pytest.mark.parametrize(("message", "frames"), EXAMPLES, ids=lambda value: type(value).__name__)
 def test_the_page_on_the_wire_format_shows_this_example(message: Message, frames: list[bytes]) -> None:
-    page = (Path(__file__).parents[4] / "docs" / "wire-format.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "internals" / "wire-format.md").read_text()
     section = page.partition(f"\n### {type(message).__name__}\n")[2].partition("\n### ")[0]
     assert f"```\n{shown(frames)}\n```" in section

@@ -1,0 +1,64 @@
+"""Skvaller and Spegel behind one interface, so that `tests.benchmark.versus` can give both the same work."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+from tests.integration.agents import CLIENT_PORT, start_agents
+from tests.lab import Node, Process, Registry
+from tests.lab.process import CommandError, run
+from tests.waiting import until
+
+START_TIMEOUT_S = 120.0
+
+
+class Skvaller:
+    """Agents of this checkout, with default settings."""
+
+    name, port = "Skvaller", CLIENT_PORT
+
+    async def start(self, nodes: list[Node], registry: Registry) -> list[Process]:
+        """Start an agent on each node, and configure containerd to use it."""
+        return [agent.process for agent in await start_agents(nodes, registry, within_s=START_TIMEOUT_S)]
+
+
+class Spegel:
+    """A Spegel 0.7 binary with its chart's settings, except that nodes bootstrap over HTTP instead of DNS."""
+
+    name, port = "Spegel", 5000
+
+    def __init__(self, binary: Path) -> None:
+        self._binary = binary
+
+    async def start(self, nodes: list[Node], registry: Registry) -> list[Process]:
+        """Start Spegel on each node, and configure containerd to use it."""
+        mirrored = ("--mirrored-registries", f"http://{registry.name}")
+        environment = {"GOMEMLIMIT": str(128 * 2**20)}  # the chart's memory limit
+        processes = [node.process("spegel", (*self._command(node, nodes[0]), *mirrored), environment) for node in nodes]
+        for node, process in zip(nodes, processes, strict=True):
+            await process.start()
+            await run(
+                *(self._binary, "configuration", "--containerd-registry-config-path", node.certs_d, *mirrored),
+                *("--mirror-targets", f"http://127.0.0.1:{self.port}", "--prepend-existing"),
+            )
+        for node, process in zip(nodes, processes, strict=True):
+            await until(partial(self._is_ready, node, process), START_TIMEOUT_S)
+        return processes
+
+    def _command(self, node: Node, first: Node) -> tuple[str | Path, ...]:
+        return (
+            *(self._binary, "registry", "--registry-addr", f":{self.port}"),
+            *("--router-addr", f"{node.address}:5001", "--data-dir", node.directory / "spegel"),
+            *("--containerd-sock", node.socket, "--containerd-content-path", node.content_dir),
+            *("--bootstrap-kind", "http", "--http-bootstrap-addr", ":5002"),
+            *("--http-bootstrap-peer", f"http://{first.address}:5002"),
+        )
+
+    async def _is_ready(self, node: Node, process: Process) -> bool:
+        assert process.running, process.log()
+        try:
+            await node.run("curl", "--silent", "--fail", "--max-time", "5", f"http://127.0.0.1:{self.port}/readyz")
+        except CommandError:
+            return False
+        return True
