@@ -25,7 +25,7 @@ ORDER = {
         observability http_server http_client options content tls plain_text registry_state disk notifier ticks
         error_text threads oci errors
     """,
-    "gossip": "retired planning simulation simulated_network node network protocol wire state",
+    "gossip": "retired planning simulation simulated_network node subscription network protocol wire state",
 }
 """Within each package, an entry imports only the entries after it, type annotations included."""
 SHARED = {"gossip": {"config", "counters", "errors", "released", "secret"}}

@@ -131,7 +131,7 @@ class Reports:
             self._change(key, self._node.add, self._hear)
             self.is_index_full |= not self._node.holds(key)
 
-    def _change(self, key: bytes, in_gossip: Callable[[bytes], None], in_catalog: Callable[[bytes], None]) -> None:
+    def _change(self, key: bytes, in_gossip: Callable[[bytes], object], in_catalog: Callable[[bytes], None]) -> None:
         """If this key is the only change, the catalog follows without a comparison of all keys."""
         before = self._node.group_changes
         in_gossip(key)

@@ -81,13 +81,13 @@ MUTANTS = (
     ),
     Mutant(
         "the live numbers kill nobody",
-        "cell = cell.only(living)",
+        "cell = cell.only(surviving)",
         "cell = cell.only(range(len(cell.sequences)))",
     ),
     Mutant(
         "what is held of an operation after the interval's start is taken for dead",
-        "living += cell.find(sequence for sequence, _ in delta.adds)",
-        "living += ()",
+        "surviving += cell.find(sequence for sequence, _ in delta.adds)",
+        "surviving += ()",
     ),
     Mutant(
         "a cell that was replaced is not emptied",
