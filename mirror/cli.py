@@ -62,7 +62,7 @@ def run(arguments: Sequence[str] | None) -> int:
 def make_parser(*, agent_only: bool = False) -> argparse.ArgumentParser:
     """The parser of all commands, or of `serve` alone."""
     parser = Parser(
-        prog="skvaller", description="A stateless, cluster-local mirror for OCI images: one agent on each node."
+        prog="skvaller", description="A peer-to-peer mirror for container images, with one agent on each node."
     )
     parser.add_argument("--version", action="version", version=f"skvaller {installed_version()}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 def cluster_image_lines(view: Mapping[str, Any]) -> Iterator[str]:
     """The answer of `mirror.admin.api.images` as a table."""
     if not view["images"]:
-        yield "no node has an image with a tag"
+        yield "no node has pulled an image by tag yet"
         return
     yield from table_lines(("NAME", "DIGEST", "SIZE ", "NODES ", "ZONES ", "HERE"), list(map(_row, view["images"])))
     if view["left_out"]:

@@ -10,6 +10,7 @@ from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.image_names import check_name
 from mirror.commands.tables import printable
+from mirror.core.observability.text import size_text, source_text, steps_text
 
 if TYPE_CHECKING:
     import argparse
@@ -41,7 +42,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def _run(options: argparse.Namespace) -> int:
     try:
-        check_name(options.agent, options.image, "; now its registry is asked")
+        check_name(options.agent, options.image, "; asking its registry")
         answer = ask_agent(options.agent, "explain", image=options.image)
     except AgentError as error:
         complain(printable(str(error)))
@@ -59,7 +60,7 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
     yield f"{answer['image']} is {answer['digest']}"
     yield f"  ({answer['meaning']})"
     if answer["last"]:
-        yield f"  last asked for {_answer(answer['last'])}"
+        yield f"  last requested {_answer(answer['last'])}"
     if answer["protected"]:
         yield "  private: only clients that the registry authorizes get these objects"
     for part in answer["parts"]:
@@ -72,10 +73,10 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
         if part["holders"]:
             yield f"    held by {_holders(part)}"
         if part["last"]:
-            yield f"    last asked for {_answer(part['last'])}"
+            yield f"    last requested {_answer(part['last'])}"
     if not answer["complete"]:
         yield ""
-        yield "These are not all objects: the image has too many, or a source took too long to answer."
+        yield "The list is incomplete: the image has too many objects, or a source took too long to answer."
     yield ""
     yield from _verdict(answer)
 
@@ -84,12 +85,12 @@ def _next_source(part: dict[str, Any], *, pushed: bool) -> str:
     """Where the next request for an object would be served from, and why."""
     source, why = part["source"], part["why"]
     if source == "aside":
-        return f"would not come from here: {why}"
+        return f"would bypass the mirror: {why}"
     if source == "peer":
-        return f"would come from peer {part['candidates'][0]['name']}: {why}"
+        return f"would come from {part['candidates'][0]['name']}: {why}"
     if source == "upstream" and pushed:
         return str(why)
-    return f"would come from {source}: {why}"
+    return f"would come from {'a running download' if source == 'transfer' else source_text(source, '')}: {why}"
 
 
 def _verdict(answer: dict[str, Any]) -> Iterator[str]:
@@ -100,7 +101,7 @@ def _verdict(answer: dict[str, Any]) -> Iterator[str]:
         return
     total_s = max(_end(last) for _, last in requests) - min(last["at"] for _, last in requests)
     size = sum(last["bytes"] for _, last in requests)
-    yield f"The latest pull took {total_s:.2f} s for {size:,} bytes, not counting unpacking after the last byte."
+    yield f"The latest pull took {total_s:.2f} s for {size_text(size)}, not counting unpacking after the last byte."
     if direct := sum(last["source"] == "aside" for _, last in requests):
         yield f"Requests left to the registry, whose time is not included: {direct}."
     name, slowest = max(requests, key=lambda each: _end(each[1]) - each[1]["at"])
@@ -117,7 +118,7 @@ def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
             pull.append((name, last))
     lookup = answer["last"]  # a later one is that of a pod that found the image here
     if pull and lookup and 0 < min(each["at"] for _, each in pull) - lookup["at"] <= PULL_GAP_S_MAX + lookup["seconds"]:
-        pull.append(("the lookup of the name", lookup))
+        pull.append(("resolving the name", lookup))
     return pull
 
 
@@ -126,7 +127,7 @@ def _end(last: dict[str, Any]) -> float:
 
 
 def _why_slow(last: dict[str, Any]) -> str:
-    steps = f" ({', '.join(last['steps'])})" if last["steps"] else ""
+    steps = steps_text(last["steps"], last["holder"])
     if not last["digest"]:
         return f"waiting for the answer{': ' * bool(last['message'])}{last['message']}{steps}"
     first_s, source_s = last["seconds"], last.get("source_s", 0.0)
@@ -141,7 +142,7 @@ def _why_slow(last: dict[str, Any]) -> str:
 
 
 def _source(last: dict[str, Any]) -> str:
-    return " ".join(word for word in (last["source"].replace("_", " "), last["holder"]) if word)
+    return source_text(last["source"], last["holder"])
 
 
 def _holders(part: dict[str, Any]) -> str:
@@ -160,14 +161,14 @@ def _answer(last: dict[str, Any]) -> str:
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(last["at"]))
     begun = f"at {at} ({last['method']}), answered {last['status']}"
     if not last["digest"]:  # there was no content
-        aside = ", so that the runtime asks the registry itself" if last["source"] == "aside" else ""
+        aside = ", which sends the runtime to the registry" if last["source"] == "aside" else ""
         reason = f": {last['message']}" if last["message"] else ""
         return f"{begun} after {last['seconds']:.3f} s{aside}{reason}"
-    size = f"{last['bytes']:,} bytes" if last["complete"] else f"broke off after {last['bytes']:,} bytes"
+    size = size_text(last["bytes"]) if last["complete"] else f"interrupted after {size_text(last['bytes'])}"
     return (
         f"{begun} from {_source(last)}: first byte after {last['seconds']:.3f} s, {size} in {last['duration_s']:.3f} s"
     )
 
 
 def _size(size: int | None) -> str:
-    return "" if size is None else f"{size:,} bytes"
+    return "" if size is None else size_text(size)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands
 from mirror.commands.asking import add_asking
-from mirror.commands.tables import printable, size_text
+from mirror.commands.tables import count_text, printable, size_text
 from mirror.commands.transfers import progress_text
 
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     """A herd (`mirror.p2p.coordination.rollout_view.HerdWatch.look`) in lines for people."""
     nodes = {each["name"]: each for each in herd["nodes"]}
     if not nodes:
-        yield "no node is fetching it"
+        yield "no node is downloading it"
         return
     children: dict[str, list[str]] = {}
     for name, each in nodes.items():
         children.setdefault(each["giver"] if each["giver"] in nodes else "", []).append(name)
     taking = [each for each in nodes.values() if each["taking"]]
     done = sum(each["done"] for each in taking)
-    yield f"{len(taking)} nodes are fetching it, of {size_text(herd['size'])} each; {size_text(done)} so far"
+    yield f"{count_text(len(taking), 'node')} downloading {size_text(herd['size'])} each; {size_text(done)} done in all"
     shown: set[str] = set()
 
     def tree(name: str, depth: int) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import add_agent_option, ask_agent
 from mirror.commands.cluster_images import cluster_image_lines
-from mirror.commands.push_agent import declare, pushed_view
+from mirror.commands.push_agent import declare
 from mirror.commands.tables import duration_text, printable, size_text, table_lines
 from mirror.core.oci import Digest, parse_image_name
 
@@ -26,23 +26,24 @@ REASONS_MAX: Final = 3
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    more = "For pushed images it shows the copies, age, platforms and expiry, and why an image has too few copies."
-    images = declare(
-        commands, "images", _images, "list the pushed images, or with --all those that nodes have pulled", more
+    more = (
+        "It shows the size of each image that nodes have pulled, and how many nodes have it. If push is on, it lists "
+        "the pushed images instead, with their copies, age, platforms and expiry, and why an image has too few copies."
     )
+    images = declare(commands, "images", _images, "list the images in the cluster", more)
     images.add_argument(
-        "--all", "-a", action="store_true", help="list the images in all nodes' runtimes, from any registry"
+        "--all", "-a", action="store_true", help="list the images that nodes have pulled, even if push is on"
     )
     images.add_argument("--json", action="store_true", help="print JSON, which also names the holders of pushed images")
     add_agent_option(images)
 
 
 def _images(options: argparse.Namespace) -> int:
-    if options.all:
+    view = None if options.all else ask_agent(options.agent, "pushed")
+    if view is None or not view["registries"]:
         view = ask_agent(options.agent, "images")
         print(json.dumps(view, indent=2) if options.json else "\n".join(cluster_image_lines(view)))
         return 0
-    view = pushed_view(options, ". `skvaller images --all` lists the images that nodes have pulled")
     _add_platforms(options.agent, view["images"])
     print(json.dumps(view, indent=2) if options.json else "\n".join(image_lines(view)))
     return 0
@@ -72,6 +73,7 @@ def image_lines(view: Mapping[str, Any]) -> Iterator[str]:
         yield f"This node uses {size_text(view['bytes'])} of {size_text(view['bytes_max'])} for pushed images."
     else:
         yield "no pushed images; add one with `docker save app:dev | skvaller load`"
+        yield "`skvaller images --all` lists the images that nodes have pulled"
     if view.get("problem"):
         yield printable(f"This node cannot store images: {view['problem']}")
     if view.get("draining"):

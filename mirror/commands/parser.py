@@ -35,14 +35,14 @@ class Parser(argparse.ArgumentParser):
         """Parse, and end the program for what is not known."""
         words = sys.argv[1:] if args is None else list(args)
         if self.commands and words and not words[0].startswith("-") and words[0] not in self.commands:
-            self.error(f"there is no command {words[0]!r}{question(words[0], self.commands)}")
+            self.error(f"unknown command {words[0]!r}{question(words[0], self.commands)}")
         options, unknown = super().parse_known_args(words, namespace)
         if unknown:
             flag = unknown[0].partition("=")[0]
             self.error(
-                f"there is no flag {flag}{question(flag, self._option_string_actions)}"
+                f"unknown flag {flag}{question(flag, self._option_string_actions)}"
                 if flag.startswith("-")
-                else f"{flag!r} is one word too many"
+                else f"unexpected argument {flag!r}"
             )
         return options, unknown
 

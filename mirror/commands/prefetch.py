@@ -38,13 +38,20 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         "--nodes", default="all", metavar="NAME,...", help="only these nodes, or zone=ZONE for the nodes of a zone"
     )
     prefetch.add_argument(
-        "--parallelism", default="100%", metavar="NUMBER", help="nodes that fetch at a time, such as 5 or 10%% [all]"
+        "--parallelism",
+        default="100%",
+        metavar="NUMBER",
+        help="nodes that fetch at a time, such as 5 or 10%% [default: all]",
     )
     prefetch.add_argument(
-        "--timeout", type=_seconds, default=900, metavar="TIME", help="when a node counts as late: 90s, 15m, 2h [15m]"
+        "--timeout",
+        type=_seconds,
+        default=900,
+        metavar="TIME",
+        help="when a node counts as late: 90s, 15m, 2h [default: 15m]",
     )
     prefetch.add_argument("--wait", action="store_true", help="wait until every node is done, has failed or is late")
-    prefetch.add_argument("--json", action="store_true", help="print the agent's answer as JSON")
+    prefetch.add_argument("--json", action="store_true", help="print the result as JSON")
     add_secret_option(prefetch, "which is required; for pushed images, $SKVALLER_PUSH_TOKEN is enough")
     add_agent_option(prefetch)
     prefetch.set_defaults(run=_run)
@@ -52,7 +59,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def _seconds(text: str) -> int:
     if not 0 < (seconds := duration(text)) < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is not like 90s, 15m or 2h")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 15m or 2h")
     return math.ceil(seconds)
 
 
@@ -163,21 +170,23 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
     pulled = [node for node in done if not node["present"]]
     if done:
         slowest_s = max((node["seconds"] for node in pulled), default=0)
-        fetched = f"; {len(pulled)} fetched it, the slowest in {slowest_s:.1f} s" if pulled else ", as before"
+        fetched = (
+            f"; {len(pulled)} fetched it, the slowest in {slowest_s:.1f} s" if pulled else "; none had to fetch it"
+        )
         yield f"{len(done)} of {len(nodes)} nodes have it{fetched}"
     for node in nodes:
         if node["state"] in {"failed", "late"}:
             yield printable(f"{node['name']}: {node['state']}: {node['reason']}")
     if going_on := sum(node["state"] not in ENDED for node in nodes):
         told = "1 node was asked" if going_on == 1 else f"{going_on} nodes were asked"
-        yield f"{told}; `skvaller prefetch` shows how far they are"
+        yield f"{told}; `skvaller prefetch` shows the progress"
 
 
 def overview_lines(view: Mapping[str, Any]) -> Iterator[str]:
     """What nodes fetch ahead now, or did lately."""
     rows = list(node_rows(view))
     if not rows:
-        yield "no node fetches images ahead"
+        yield "no node is prefetching, or has prefetched recently"
         return
     yield from table_lines(("NODE", "IMAGE", "STATE", ""), [list(map(printable, row)) for row in rows])
 

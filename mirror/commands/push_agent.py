@@ -40,11 +40,11 @@ def add_token_option(parser: argparse.ArgumentParser) -> None:
     add_secret_option(parser, f"unless ${TOKEN_VARIABLE} has the push token")
 
 
-def pushed_view(options: argparse.Namespace, hint: str = "") -> Any:
-    """The agent's list of pushed images. Raises `AgentError`, which ends with `hint` if push is off."""
+def pushed_view(options: argparse.Namespace) -> Any:
+    """The agent's list of pushed images. Raises `AgentError`, also if push is off."""
     view = ask_agent(options.agent, "pushed")
     if not view["registries"]:
-        raise AgentError(f"this agent does not accept pushes; set push = true (in the chart: push.enabled){hint}")
+        raise AgentError("this agent does not accept pushes; set push = true (in the chart: push.enabled)")
     return view
 
 

@@ -59,7 +59,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def _seconds(text: str) -> int:
     if not re.fullmatch(DURATION, text):  # a bare 30 is probably meant as days, and would remove nearly everything
-        raise argparse.ArgumentTypeError(f"{text!r} is not like 90m, 12h or 30d")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration with a unit, such as 90m, 12h or 30d")
     return round(read_duration(text))
 
 

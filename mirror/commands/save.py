@@ -47,7 +47,7 @@ def _save(options: argparse.Namespace) -> int:
     from mirror.push.saving import save_image, subject_of, without_attached
 
     if options.output is None and sys.stdout.isatty():
-        complain("an archive is not for a terminal; redirect it, or use --output (with `kubectl exec`, no -t)")
+        complain("cannot write an archive to a terminal; redirect it, or use --output (with `kubectl exec`, no -t)")
         return 2
     view, client = pushed_view(options), RegistryClient(options.agent)
     names = dict.fromkeys(name for each in options.images for name in _select(each, view))

@@ -56,7 +56,7 @@ async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
         except ApiError as error:
             if str(error) != said:
                 said = str(error)
-                complain(f"{error}; tried again every {TURN_S:.0f} s")
+                complain(f"{error}; retrying every {TURN_S:.0f} s")
         await asyncio.sleep(TURN_S)
 
 

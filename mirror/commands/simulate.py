@@ -115,7 +115,7 @@ def _add_events(parser: argparse.ArgumentParser) -> None:
             "--partition",
             3,
             "AT:FOR:SHARE",
-            "for so long this share of the nodes, from 0 to 1, is cut off; may be repeated",
+            "cut off SHARE of the nodes (0 to 1) for FOR seconds; repeatable",
         ),
     ):
         group.add_argument(flag, type=_numbers(parts), action="append", default=[], metavar=metavar, help=text)
@@ -146,7 +146,7 @@ def _run(options: argparse.Namespace) -> int:
     try:
         _play(run, scenario)
     except KeyboardInterrupt:
-        print("\nended early: this is the report of what was played", file=sys.stderr)
+        print("\nstopped early: the report covers the time simulated so far", file=sys.stderr)
         code = INTERRUPTED
     report = run.report()
     print(json.dumps(report.as_dict(), indent=2) if options.json else to_text(report), end="\n" if options.json else "")

@@ -1,58 +1,102 @@
-"""`skvaller status`: the state of this node's agent, in numbers."""
+"""`skvaller status`: a summary of this node's agent, its problems, the cluster, and what the mirror has saved."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import json
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
-from mirror.commands import Commands
-from mirror.commands.asking import add_asking
-from mirror.commands.tables import count_text, duration_text, printable, size_text, table_lines
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
+from mirror.commands import Commands, complain
+from mirror.commands.tables import count_text, duration_text, printable, size_text
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
+
+_SOURCES: Final = {
+    "peer": "other nodes",
+    "peer_in_flight": "other nodes",
+    "upstream": "registries",
+    "store": "the local store",
+    "in_flight": "shared downloads",
+}
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    add_asking(
-        commands,
+    status = commands.add_parser(
         "status",
-        "show the state of this node's agent",
-        "Show this node's agent, its problems, the size of the cluster and its index, and where content came from.",
-        status_lines,
+        help="show the state of this node's agent",
+        description="Show this node's agent, its problems, the number of nodes and images, and how much traffic to "
+        "registries the agent has saved since it started.",
     )
+    status.add_argument("--json", action="store_true", help="print the result as JSON")
+    add_agent_option(status)
+    status.set_defaults(run=_run)
 
 
-def status_lines(status: dict[str, Any]) -> Iterator[str]:
-    """A status (`mirror.admin.api.views.Views.status`) in lines for people."""
+def _run(options: argparse.Namespace) -> int:
+    try:
+        status = ask_agent(options.agent, "status")
+    except AgentError as error:
+        complain(error)
+        return 1
+    if options.json:
+        print(json.dumps(status, indent=2))
+    else:
+        print("\n".join(status_lines(status, image_counts(options.agent))))
+    return 0
+
+
+def image_counts(agent: str) -> dict[str, int] | None:
+    """The number of images in the `cluster` and `here`, or None if the agent does not report them."""
+    with suppress(AgentError, KeyError):  # agents of earlier releases have no counts
+        return dict(ask_agent(agent, "images", counts="")["counts"])
+    return None
+
+
+def status_lines(status: dict[str, Any], images: Mapping[str, int] | None = None) -> Iterator[str]:
+    """Format `mirror.admin.api.views.Views.status`, and the result of `image_counts`."""
     zone = f" in zone {status['zone']}" if status["zone"] else ""
     yield f"{status['name']}{zone}, cluster {status['cluster']}, version {status['version']}"
-    runtime = {True: ", which answers", False: ", WHICH DOES NOT ANSWER", None: ""}[status["runtime_answers"]]
-    yield f"up for {duration_text(status['uptime_s'])}; its store is {status['store']}{runtime}"
+    unresponsive = ", which is NOT RESPONDING" * (status["runtime_answers"] is False)
+    yield f"up for {duration_text(status['uptime_s'])}, store: {status['store']}{unresponsive}"
     for problem in status.get("problems", ()):
         yield f"{'PROBLEM' if problem['level'] == 'problem' else problem['level']}: {printable(problem['what'])}"
         if problem.get("why"):
             yield f"  {printable(problem['why'])}"
         yield f"  > {printable(problem['remedy'])}"
-    members = ", ".join(f"{count} {state}" for state, count in sorted(status["members"].items()))
-    yield f"members: {members}"
-    index = status["index"]
-    behind = f", {index['owners_behind']} members behind by {index['lag_seconds']:.1f} s" * bool(index["owners_behind"])
-    yield f"index: {index['keys']:,} objects and tags, {index['pairs']:,} with their holders{behind}"
-    slots = f"{status['uploads']} of {status['upload_slots']} upload slots in use"
-    yield f"in flight: {count_text(status['transfers'], 'object')}; {slots}"
+    yield ""
+    for label, text in (*_cluster_rows(status, images), *_traffic_rows(status)):
+        yield f"{label + ':':12}{text}"
+
+
+def _cluster_rows(status: Mapping[str, Any], images: Mapping[str, int] | None) -> Iterator[tuple[str, str]]:
+    nodes = ", ".join(f"{count:,} {state}" for state, count in sorted(status["members"].items()))
+    if behind := status["index"]["owners_behind"]:
+        nodes += f"; updates from {count_text(behind, 'node')} are up to {status['index']['lag_seconds']:.1f} s late"
+    yield "nodes", nodes
+    if images is not None:
+        yield "images", f"{images['cluster']:,} pulled in the cluster, {images['here']:,} on this node"
     new = status.get("new_containers", {})
     if any(new.values()):
-        yield f"new containers: {new['here']} of {sum(new.values())} found their image here"
-    total = sum(status["client_bytes"].values())
+        yield "containers", f"{new['here']:,} of {sum(new.values()):,} new ones did not have to wait for a pull"
+
+
+def _traffic_rows(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    by_source = Counter[str]()
+    for source, size in status["client_bytes"].items():
+        by_source[_SOURCES.get(source, source)] += size
+    sources = ", ".join(f"{size_text(size)} from {source}" for source, size in by_source.most_common() if size)
+    yield "pulled", sources or "nothing since the agent started"
     repeated = status.get("repeated_bytes", 0)  # served for a prefetch, and again for the pull
-    if not total:
-        yield "served to this node's runtime: nothing yet"
-        return
-    share = 1 - min(1, status["upstream_bytes"] / max(1, total - repeated))
-    yield f"served to this node's runtime: {size_text(total - repeated)}, {share:.0%} of it not from registries"
-    rows = [[source.replace("_", " "), size_text(size)] for source, size in sorted(status["client_bytes"].items())]
-    yield from table_lines(["source", "bytes "], rows)
-    if repeated:
-        yield f"{size_text(repeated)} of these were prefetched and then pulled, and count once in the total"
+    if (total := by_source.total() - repeated) > 0:
+        saved = max(0, total - status["upstream_bytes"])
+        once = f" ({size_text(repeated)} were prefetched, then pulled, and count once)" if repeated else ""
+        yield "saved", f"{size_text(saved)} of registry traffic, {saved / total:.0%} of what this node pulled{once}"
+    if sent := status.get("peer_bytes"):
+        yield "uploaded", f"{size_text(sent)} to other nodes"
+    slots = f"{status['uploads']} of {status['upload_slots']} upload slots in use"
+    yield "now", f"{count_text(status['transfers'], 'download')}, {slots}"

@@ -6,11 +6,14 @@ import os
 import sys
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.observability.text import size_text
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+__all__ = ["count_text", "duration_text", "printable", "size_text", "table_lines"]
+
 _COLOURS: Final = {"alive": "32", "suspect": "33", "down": "31", "left": "2"}
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
@@ -31,16 +34,7 @@ def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
 
 def count_text(count: int, noun: str) -> str:
     """A count with a noun whose plural ends in s: 1 node, 2 nodes."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
-def size_text(size: float) -> str:
-    """A number of bytes for people: 31.4 MB."""
-    for unit in _UNITS:
-        if size < 1000 or unit == _UNITS[-1]:
-            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    raise AssertionError
+    return f"{count} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def duration_text(seconds: float) -> str:

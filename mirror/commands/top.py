@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import Commands, complain
 from mirror.commands.prefetch import node_rows
-from mirror.commands.status import status_lines
+from mirror.commands.status import image_counts, status_lines
 from mirror.commands.tables import printable, size_text
 from mirror.commands.transfers import transfer_lines
+from mirror.core.observability.text import route_text, source_text, steps_text
 
 if TYPE_CHECKING:
     import argparse
@@ -64,7 +65,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _ask(agent: str) -> dict[str, Any]:
     questions = ("status", "transfers", "pulls")
-    view = {question: ask_agent(agent, question) for question in questions}
+    view = {question: ask_agent(agent, question) for question in questions} | {"image_counts": image_counts(agent)}
     try:
         return view | {"prefetch": ask_agent(agent, "prefetch")}
     except AgentError:  # one of an earlier release
@@ -73,7 +74,7 @@ def _ask(agent: str) -> dict[str, Any]:
 
 def top_lines(view: dict[str, Any]) -> Iterator[str]:
     """Status, transfers and the last pulls in lines for people."""
-    yield from status_lines(view["status"])
+    yield from status_lines(view["status"], view.get("image_counts"))
     yield ""
     yield from transfer_lines(view["transfers"])
     yield ""
@@ -84,23 +85,22 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
     yield "recently served:"
     for pull in view["pulls"][:PULLS_SHOWN]:
         at = time.strftime("%H:%M:%S", time.localtime(pull["at"]))
-        source = " ".join(filter(None, (pull["source"].replace("_", " "), pull["holder"])))
-        whom = f" to {pull['reader'] or 'a peer'}" if pull["face"] == "peer" else ""
-        steps = f" ({', '.join(pull['steps'])})" if pull["steps"] else ""
-        size = f"{size_text(pull['bytes'])} in {pull['duration_s']:.2f} s"
-        waited = _wait_text(pull, source)
-        yield printable(f"{at}  {pull['repository']} {pull['digest'][:19]}  {size} from {source}{whom}{steps}{waited}")
+        route = route_text(pull["source"], pull["holder"], pull["reader"] if pull["face"] == "peer" else None)
+        what = f"{size_text(pull['bytes'])} {route} in {pull['duration_s']:.2f} s"
+        remarks = steps_text(pull["steps"], pull["holder"]) + _wait_text(pull)
+        yield printable(f"{at}  {pull['repository']} {pull['digest'][:19]}  {what}{remarks}")
 
 
-def _wait_text(pull: dict[str, Any], source: str) -> str:
+def _wait_text(pull: dict[str, Any]) -> str:
     """Who held up a slow answer for most of its time, if anybody did; the network between counts as theirs."""
     duration_s, source_s = pull["duration_s"], pull.get("source_s")
     if duration_s < SLOW_S or source_s is None:
         return ""
+    source = source_text(pull["source"], pull["holder"])
     waits = {
         f"the first byte from {source}": pull["seconds"],
         f"more bytes from {source}": source_s,
-        f"{pull['reader'] or 'the client'} to take it": duration_s - pull["seconds"] - source_s,
+        f"{pull['reader'] or 'the client'} to read it": duration_s - pull["seconds"] - source_s,
     }
     whom = max(waits, key=lambda each: waits[each])
     return f"; waited {waits[whom]:.2f} s for {whom}" if waits[whom] > duration_s / 2 else ""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from mirror.commands import Commands
 from mirror.commands.asking import add_asking
 from mirror.commands.tables import printable, size_text, table_lines
+from mirror.core.observability.text import source_text
 
 if TYPE_CHECKING:
     import argparse
@@ -36,8 +37,8 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
             [
                 printable(each["repository"]),
                 each["digest"][:19],
-                printable(" ".join(filter(None, (each["source"].replace("_", " "), each["holder"])))),
-                printable(each["reader"]) or ("runtime" if each["face"] == "client" else "peer"),
+                printable(source_text(each["source"], each["holder"])),
+                printable(each["reader"]) or ("this node" if each["face"] == "client" else "another node"),
                 progress_text(each["bytes"], each["size"]),
                 f"{size_text(each['bytes'] / max(each['duration_s'] - each['seconds'], 0.001))}/s",
             ]
@@ -49,7 +50,7 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
             [
                 printable(each["registry"]),
                 each["digest"][:19],
-                printable(", ".join(each["givers"])),
+                printable(", ".join("the registry" if name == "upstream" else name for name in each["givers"])),
                 str(each["readers"]),
                 progress_text(each["fetched"], each["size"]),
             ]

@@ -184,7 +184,7 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
         leader = await leader_of(agents)
         async with visiting(leader.url, "transfers") as visit:
             await asyncio.sleep(3)  # until rates are known
-            await visit.until("/node-\\d\\s+in flight/.test(document.getElementById('transfer-tree').innerText)")
+            await visit.until("/node-\\d\\s+shared download/.test(document.getElementById('transfer-tree').innerText)")
             await visit.look(screenshots, "herd-transfers")
             tree = await visit.text("#transfer-tree")
             assert "the registry" in tree

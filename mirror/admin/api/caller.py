@@ -22,7 +22,7 @@ def read_caller(request: Request) -> str:
                     _, local, remote, _, _, _, _, user, *_ = line.split()
                     if (_port(local), _port(remote)) == (client[1], server[1]):
                         return f"user {user}"
-    return "somebody"
+    return "an unknown user"
 
 
 def _port(address: str) -> int:

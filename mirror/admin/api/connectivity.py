@@ -50,7 +50,7 @@ PACKET_BYTES_STEP: Final = 32
 TCP_IP_BYTES: Final = 52
 HEADERS_BYTES: Final = TCP_IP_BYTES + 19
 """What IP, TCP and the first and last line of an answer's head add to its headers and body."""
-REFUSED: Final = "it does not take this node for a member"
+REFUSED: Final = "it does not accept this node as a member"
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,7 @@ ANSWER_S_MAX: Final = 20.0
 
 _ORIGINS: Final = {
     Origin.PUSH: "it was pushed",
-    Origin.REGISTRY: "the registry said so",
+    Origin.REGISTRY: "the registry confirmed it",
     Origin.PULL: "a node pulled it without the agent",
     Origin.IMPORT: "it was imported",
     Origin.NAME: "a node gave it this name",
@@ -178,13 +178,16 @@ class Explainer:
         except SourceError as error:
             return self._meaning_in_cluster(repository, reference, error)
         is_pushed = self.is_pushed(repository.registry)
-        return descriptor.digest, "it is the newest push to the cluster" if is_pushed else "the registry says so now"
+        return (
+            descriptor.digest,
+            "it is the newest push to the cluster" if is_pushed else "the registry resolved it just now",
+        )
 
     def _meaning_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
         digest = self.cluster.last_known(repository, tag)
         if digest is None:
             raise error
-        words = f"the last that the cluster knew, since {error}"
+        words = f"the last known digest, because {error}"
         if self.knowledge is None:
             return digest, words
         known = self.knowledge.known(repository, tag, time.time())
@@ -269,7 +272,7 @@ class Explainer:
             for holder in doubted[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
         ]
         part.candidates += [
-            self._candidate(holder, f"not asked until the path to it works: {closed[holder.target.name]}")
+            self._candidate(holder, f"not asked until it can be reached: {closed[holder.target.name]}")
             for holder in trusted
             if holder.target.name in closed and len(part.candidates) < CANDIDATES_SHOWN_MAX
         ]
@@ -283,7 +286,7 @@ class Explainer:
         elif trusted:
             part.source, part.why = "upstream", "no node that holds it can be reached"
         elif doubted:
-            part.source, part.why = "upstream", "all nodes that hold it are in doubt"
+            part.source, part.why = "upstream", "all nodes that hold it may have served wrong bytes"
         else:
             part.source, part.why = "upstream", "no other node holds it"
 
@@ -294,7 +297,7 @@ class Explainer:
         elif not remark and holder.suspect:
             remark = "asked last: it may be gone"
         elif not remark and opinion.load >= 1:
-            remark = "asked last: its upload slots are taken"
+            remark = "asked last: its upload slots are in use"
         return Candidate(holder.target.name, holder.zone, opinion.near, round(opinion.load, 3), remark)
 
     def _last(self, repository: Repository, kind: Kind, reference: Reference) -> Entry | None:
@@ -369,7 +372,7 @@ def _reason(first: Candidate, count: int) -> str:
     place = "in this node's zone" if first.near else "in another zone"
     if count == 1:
         return f"the only node that holds it, {place}"
-    return f"{place}, and the less loaded of two taken at random; {count} nodes hold it"
+    return f"{place}, and the less loaded of two chosen at random; {count} nodes hold it"
 
 
 def _children(manifest: bytes) -> Iterator[Part]:

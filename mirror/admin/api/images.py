@@ -74,6 +74,7 @@ class Images:
         self._turn = asyncio.Lock()
         self._images: list[Image] = []
         self._left_out = 0
+        self._counts = {"cluster": 0, "here": 0}
         self._good_until = float("-inf")
         self._sizes: OrderedDict[Digest, int] = OrderedDict()
         self._fruitless: dict[Digest, int] = {}
@@ -82,13 +83,13 @@ class Images:
         """Until when members are not asked, since they do not answer."""
 
     async def answer(self, _: QueryParams) -> object:
-        """The images, as rows for a table."""
+        """The images, as rows for a table. With `?counts`, only their numbers, which never wait for another node."""
+        query = _  # the parameter's name is part of a released signature
+        if "counts" in query:
+            await self._refresh()
+            return {"counts": self._counts}
         async with self._turn:
-            if time.monotonic() >= self._good_until:
-                await self._list()
-                if len(self._fruitless) > IMAGES_MAX:  # most of them are gone
-                    self._fruitless.clear()
-                self._good_until = time.monotonic() + KEPT_S
+            await self._refresh()
             await self._learn_sizes(time.monotonic() + SIZES_S)
             rows = [
                 {
@@ -103,6 +104,13 @@ class Images:
             ]
             return {"images": rows, "left_out": self._left_out}
 
+    async def _refresh(self) -> None:
+        if time.monotonic() >= self._good_until:
+            await self._list()
+            if len(self._fruitless) > IMAGES_MAX:  # most of them are gone
+                self._fruitless.clear()
+            self._good_until = time.monotonic() + KEPT_S
+
     async def _list(self) -> None:
         names = sorted(self._node.groups())
         images = []
@@ -114,6 +122,7 @@ class Images:
                 await asyncio.sleep(0)
                 turned_at = time.monotonic()
         self._images, self._left_out = images[:IMAGES_MAX], max(0, len(images) - IMAGES_MAX)
+        self._counts = {"cluster": len(images), "here": sum(image.here for image in images)}
 
     def _image(self, repository: Repository, tag: Tag) -> Image | None:
         """What nodes have under a name: what it was last known to mean, or else the latest that is there."""

@@ -118,7 +118,7 @@ class Prefetching:
         """Begin what a query says. Raises ValueError, which says what is wrong."""
         images = read_images(query)
         if not 0 < len(images) <= WISHES_MAX:
-            raise ValueError(f"1 to {WISHES_MAX} images, with commas")
+            raise ValueError(f"name 1 to {WISHES_MAX} images, separated by commas")
         members = choose([self._node.me, *self._node.members()], query.get("nodes", ""), query.get("zone"))
         rollout = Rollout(
             self._node.ask,
@@ -147,7 +147,7 @@ def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Memb
         return chosen
     wanted = set(filter(None, names.split(","))) - {"all"}
     if missing := sorted(wanted - {member.name for member in members}):
-        raise ValueError(f"there is no node {missing[0]!r} now")
+        raise ValueError(f"there is no node {missing[0]!r} in the cluster")
     return [member for member in members if member.name in wanted or not wanted]
 
 
@@ -155,7 +155,7 @@ def read_parallelism(text: str, nodes: int) -> int:
     """How many of the nodes work at a time: `8`, or `10%`, which is at least one."""
     number = text.removesuffix("%")
     if not (number.isascii() and number.isdecimal() and len(number) < 6 and int(number)):
-        raise ValueError("parallelism: a number of nodes, or a part of them such as 10%")
+        raise ValueError("parallelism: a number of nodes, or a percentage such as 10%")
     return math.ceil(nodes * min(int(number), 100) / 100) if text.endswith("%") else int(number)
 
 
@@ -180,10 +180,10 @@ def prefetch_routes(prefetching: Prefetching, may: Callable[[Request], bool]) ->
         if request.method != "POST":
             return as_json(await prefetching.answer(request.query_params))
         if not may(request):
-            raise PermissionError("this takes the cluster secret: name its file (--secret-file)")
+            raise PermissionError("prefetching requires the cluster secret: pass --secret-file")
         started = prefetching.start(request.query_params)
         who = await asyncio.to_thread(read_caller, request)
-        log.info("%s has %d nodes fetch %s", who, len(started["nodes"]), ", ".join(started["images"]))
+        log.info("%s starts a prefetch of %s (nodes: %d)", who, ", ".join(started["images"]), len(started["nodes"]))
         return as_json(started)
 
     return [Route("/-/prefetch", careful("", prefetch), methods=["GET", "POST"])]

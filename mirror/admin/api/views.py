@@ -249,7 +249,7 @@ class Views:
 def _number(query: QueryParams, name: str, default: int) -> int:
     text = query.get(name, str(default))
     if not (text.isascii() and text.isdecimal() and len(text) < 16):
-        raise QuestionError(400, f"{name}: a number, and not {text[:32]!r}")
+        raise QuestionError(400, f"{name}: expected a number, not {text[:32]!r}")
     return int(text)
 
 

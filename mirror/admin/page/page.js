@@ -125,11 +125,11 @@ function showTiles(status) {
     ["Saved on this node", saved(here), pulls(here)],
     ["Saved in the cluster", saved(cluster), pulls(cluster) + (told < nodes ? `, on ${countText(told, "node")}` : "")],
     ["To the runtime now", `${sizeText(toRuntime)}/s`, `${sizeText(toPeers)}/s to other nodes`],
-    ["In flight", numberText(status.transfers), `${status.uploads} of ${status.upload_slots} uploads`],
+    ["Downloads now", numberText(status.transfers), `${status.uploads} of ${status.upload_slots} uploads`],
     ["Objects known", numberText(status.index.keys), status.index.owners_behind ? `${status.index.lag_seconds.toFixed(1)} s behind` : "up to date"],
   ];
   const { here: found = 0, pulled = 0 } = status.new_containers ?? {};
-  if (found + pulled) tiles.push(["New containers", `${numberText(found)} of ${numberText(found + pulled)}`, "found their image here"]);
+  if (found + pulled) tiles.push(["New containers", `${numberText(found)} of ${numberText(found + pulled)}`, "did not wait for a pull"]);
   byId("tiles").replaceChildren(...tiles.map(([name, value, more]) => element("div", {}, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
 }
 

@@ -5,13 +5,14 @@ import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
 const GROUP_S = 60; // objects of one image that were given within this time are one pull
+const SOURCE_NAMES = { upstream: "registry", peer_in_flight: "downloading peer", in_flight: "shared download", store: "local store", aside: "not mirrored" };
 
 export function facts(pairs) {
   return element("dl", { class: "facts" }, ...pairs.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]));
 }
 
 export function badge(source) {
-  return element("span", { class: `badge ${source}` }, words(source));
+  return element("span", { class: `badge ${source}` }, SOURCE_NAMES[source] ?? words(source));
 }
 
 export function showMember(place, member) {

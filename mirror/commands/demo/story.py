@@ -100,7 +100,7 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
             await registry.stop()
             view.say("The registry is stopped")
         if agent.name == AHEAD:
-            view.say(f"{agent.name} fetches it before anybody pulls it there: skvaller prefetch --nodes {agent.name}")
+            view.say(f"{agent.name} prefetches it: skvaller prefetch --nodes {agent.name}")
             await prefetch(agents[0], agent)
         view.say(f"{agent.name} pulls")
         requests, size = registry.requests, registry.bytes
@@ -117,7 +117,7 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
         pairs += len(objects) + (1 if agent.name in NODES[:-1] else 0)
         await known_everywhere(agents, pairs)
         pulls.append(Pulled(agent.name, objects, ended - started, registry.requests - requests, registry.bytes - size))
-        view.say(f"  all agents knew of it {(time.perf_counter() - ended) * 1000:.0f} ms later")
+        view.say(f"  gossip told all agents within {(time.perf_counter() - ended) * 1000:.0f} ms")
     return pulls
 
 

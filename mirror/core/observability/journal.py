@@ -18,6 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.observability.logs import AnswerRecord
+from mirror.core.observability.text import route_text, size_text, steps_text
 from mirror.core.oci import Tag
 
 if TYPE_CHECKING:
@@ -32,6 +33,10 @@ ENTRIES_MAX: Final = 2048
 """About 2 MB. A pull of an image makes about ten."""
 RECENT_MAX: Final = 512
 MESSAGE_CHARACTERS_MAX: Final = 500
+RATE_BYTES_MIN: Final = 1_000_000
+"""The log shows no rate for smaller responses, because it would mostly reflect latency."""
+SLOW_START_S: Final = 1.0
+"""The log mentions a wait for the first byte only if it took this long."""
 PIECE: Final = "piece"
 """What is given in pieces is seen while it is given, and not kept."""
 
@@ -212,16 +217,29 @@ def _level(entry: Entry) -> int:
 
 
 def _line(entry: Entry) -> str:
-    what = f"{entry.repository} {entry.kind.removesuffix('s')} {entry.reference}"
-    whom = f" to {entry.reader or 'a peer'}" if entry.face in {"peer", PIECE} else ""
+    reader = None if entry.face == "client" else entry.reader
+    what = f"{entry.repository} {entry.kind.removesuffix('s')} {_short(entry.reference)}"
     if entry.resolved:
-        line = f"{entry.repository}:{entry.tag} resolved to {entry.resolved} in {entry.seconds:.3f} s"
-    elif not entry.digest:
-        why = f": {entry.message}" if entry.message else ""
-        line = f"{what}: answered {entry.status}{whom} after {entry.seconds:.3f} s{why}"
+        line = f"{entry.repository}:{entry.tag} resolved to {entry.resolved} in {entry.seconds:.2f} s"
+    elif entry.digest:
+        line = f"{what}: {size_text(entry.bytes)} {route_text(entry.source, entry.holder, reader)} {_timing(entry)}"
     else:
-        size = f"{entry.bytes:,} bytes" if entry.complete else f"broke off after {entry.bytes:,} bytes"
-        source = f"{entry.source.replace('_', ' ')} {entry.holder}".rstrip()
-        line = f"{what}: {size}{whom} from {source} in {entry.duration_s:.3f} s, first byte {entry.seconds:.3f} s"
-    steps = f" ({', '.join(entry.steps)})" if entry.steps else ""
-    return f"{line}{steps} [{entry.id}]"
+        whom = "" if reader is None else f" to {reader or 'another node'}"
+        why = f": {entry.message}" if entry.message else ""
+        line = f"{what}: answered {entry.status}{whom} after {entry.seconds:.2f} s{why}"
+    return f"{line}{steps_text(entry.steps, entry.holder)} [{entry.id}]"
+
+
+def _short(reference: str) -> str:
+    """A tag, or a digest with its first 12 digits. That is enough for `skvaller find` and `skvaller explain`."""
+    algorithm, colon, digits = reference.partition(":")
+    return f"{algorithm}{colon}{digits[:12]}"
+
+
+def _timing(entry: Entry) -> str:
+    text = f"in {entry.duration_s:.2f} s"
+    if entry.bytes >= RATE_BYTES_MIN and entry.duration_s > 0:
+        text += f", {size_text(entry.bytes / entry.duration_s)}/s"
+    if entry.seconds >= SLOW_START_S:
+        text += f", first byte after {entry.seconds:.1f} s"
+    return text if entry.complete else f"{text}, interrupted"

@@ -2,7 +2,8 @@
 
 Observers update the metrics: `FaceObserver` for each HTTP listener, `QuarantineObserver` for suspect content, and
 others for the store, the event loop and the gossip node. A new event needs a counter here, an observer method, and a
-line in `docs/metrics.md`, which a test compares with what an agent exports. The label `face` names the listener.
+line in `docs/reference/metrics.md`, which a test compares with what an agent exports. The label `face` names the
+listener.
 
 Cardinality is bounded: nothing is labelled by peer, image or digest, and at most `REGISTRIES_MAX` registries get a
 label of their own.

@@ -9,6 +9,7 @@ import aiohttp
 
 from mirror.commands.demo.client import pull
 from mirror.commands.demo.scene import REPOSITORY, TAG, DemoRegistry, build_demo_image, running_agents
+from mirror.core.observability.text import size_text
 from mirror.p2p.peers.headers import ID_HEADER
 from tests.integration.agents import all_see
 from tests.unwatched import Unwatched
@@ -41,6 +42,5 @@ async def test_an_id_follows_a_pull_from_the_node_that_asks_to_the_one_that_give
                 assert len(await response.read()) == layer.size
         took = await line_with(tmp_path / "node-b.log", "[pull-7]")
         gave = await line_with(tmp_path / "node-a.log", "[pull-7]")
-    assert f"{layer.size:,} bytes from peer node-a" in took
-    assert "not in the store" in took
-    assert f"{layer.size:,} bytes to node-b from store" in gave
+    assert f"{size_text(layer.size)} from node-a" in took
+    assert f"{size_text(layer.size)} sent to node-b in" in gave

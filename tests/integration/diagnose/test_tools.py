@@ -47,7 +47,7 @@ async def test_explain_names_every_object_its_holders_and_what_became_of_the_las
         assert f"{shown}" in await two.command("find", shown)
     explained = json.loads(await two.command("explain", "--json", layer[:19]))
     assert [(part["digest"], part["source"]) for part in explained["parts"]] == [(layer, "store")]
-    assert "no node is fetching it" in await two.command("herd", layer[:19])
+    assert "no node is downloading it" in await two.command("herd", layer[:19])
 
 
 async def test_nodes_exchange_images_under_tls_and_nothing_in_the_clear(lab: Lab, tmp_path: Path) -> None:

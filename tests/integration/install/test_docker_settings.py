@@ -54,7 +54,7 @@ async def test_dockers_settings_apply_and_failures_name_their_cause(lab: Lab) ->
         image = await hub.publish("library/public:v1")
         assert "library/public" not in proxy.log()
         explained = await machine.run(f"skvaller explain {hub.address}/library/public:v1")
-        assert "the registry says so now" in explained
+        assert "the registry resolved it just now" in explained
         assert all(str(layer) in explained for layer in image.layers())
         assert "library/public" in proxy.log()
         variables = await machine.run("cat /proc/$(systemctl show --value -p MainPID skvaller)/environ")

@@ -15,13 +15,13 @@ from mirror.commands.overview import EXAMPLES, GROUPS
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["stauts"], "no command 'stauts' (did you mean status?)"),
-        (["serve", "--sedes", "10.0.0.2:29993"], "no flag --sedes (did you mean --seeds?)"),
-        (["serve", "--layout-dri=/x"], "no flag --layout-dri (did you mean --layout-dir?)"),
-        (["find", "nginx", "redis"], "'redis' is one word too many"),
+        (["stauts"], "unknown command 'stauts' (did you mean status?)"),
+        (["serve", "--sedes", "10.0.0.2:29993"], "unknown flag --sedes (did you mean --seeds?)"),
+        (["serve", "--layout-dri=/x"], "unknown flag --layout-dri (did you mean --layout-dir?)"),
+        (["find", "nginx", "redis"], "unexpected argument 'redis'"),
         (["find"], "required: DIGEST|IMAGE"),
         (["remove", "*", "--older-than", "30"], "12h or 30d"),
-        (["help", "lod"], "no command 'lod' (did you mean load?)"),
+        (["help", "lod"], "unknown command 'lod' (did you mean load?)"),
         (["prefetch", "--timeout", "5 minutes"], "a duration such as 90s, 5m"),
     ],
 )

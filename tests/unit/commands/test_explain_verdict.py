@@ -24,27 +24,27 @@ def verdict(lookup: Entry | None, *lasts: Entry | None) -> list[str]:
 @pytest.mark.parametrize(
     ("slow", "why"),
     [
-        (replace(SLOW, seconds=8.0, steps=("c did not answer",)), "the first byte from peer b (c did not answer)"),
-        (replace(SLOW, source="upstream", holder="", source_s=8.0), "data from upstream"),
-        (SLOW, "the runtime to read it (it came from peer b)"),
+        (replace(SLOW, seconds=8.0, steps=("c did not answer",)), "the first byte from b (c did not answer)"),
+        (replace(SLOW, source="upstream", holder="", source_s=8.0), "data from the registry"),
+        (SLOW, "the runtime to read it (it came from b)"),
     ],
 )
 def test_the_verdict_has_the_total_time_the_slowest_object_and_why(slow: Entry, why: str) -> None:
     total, slowest = verdict(LOOKUP, QUICK, slow, None)
-    assert "took 10.00 s for 5,100 bytes" in total
+    assert "took 10.00 s for 5.1 kB" in total
     assert slowest == f"Slowest: layer sha256:1, 9.00 s, mostly waiting for {why}."
 
 
 def test_an_earlier_pull_and_a_later_lookup_are_not_part_of_the_pull() -> None:
     total, _ = verdict(replace(LOOKUP, at=1030.0), replace(SLOW, at=10.0), QUICK)
-    assert "took 0.20 s for 100 bytes" in total
+    assert "took 0.20 s for 100 B" in total
 
 
 def test_a_slow_lookup_and_what_was_left_to_the_registry_are_named() -> None:
     aside = Entry(1001.0, "GET", 404, 0.1, "aside")
     _, direct, slowest = verdict(replace(LOOKUP, at=995.0, seconds=5.5), QUICK, aside)
     assert direct.endswith("not included: 1.")
-    assert slowest.startswith("Slowest: the lookup of the name, 5.50 s")
+    assert slowest.startswith("Slowest: resolving the name, 5.50 s")
 
 
 def test_without_a_pull_there_are_no_timings() -> None:

@@ -106,7 +106,7 @@ async def test_nothing_is_said_of_a_name_that_nodes_know(tmp_path: Path, capsys:
     held = ("docker.io/a/b:1", "quay.io/a/b:1")
     before, out, error = await ask(tmp_path, capsys, ["explain", "a/b:1"], SILENT, held)
     assert (before, error) == ("", "")
-    assert "the last that the cluster knew, since docker.io does not answer" in out
+    assert "the last known digest, because docker.io does not answer" in out
 
 
 async def test_an_object_that_no_node_has_is_told_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

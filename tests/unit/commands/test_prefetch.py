@@ -33,9 +33,9 @@ def test_nodes_that_are_well_are_counted_and_the_others_named():
         "2 of 5 nodes have it; 1 fetched it, the slowest in 3.2 s",
         "c: failed: the disk is full",
         "d: late: a pod pulls an?image",
-        "1 node was asked; `skvaller prefetch` shows how far they are",
+        "1 node was asked; `skvaller prefetch` shows the progress",
     ]
-    assert list(result_lines({"nodes": nodes[1:2]})) == ["1 of 1 nodes have it, as before"]
+    assert list(result_lines({"nodes": nodes[1:2]})) == ["1 of 1 nodes have it; none had to fetch it"]
 
 
 def test_progress_counts_each_node_alike():
@@ -55,7 +55,7 @@ def test_what_nodes_fetch_is_a_table_and_top_has_only_what_has_not_ended_well():
     assert lines[1].split() == ["this", "node", IMAGE, "done", "in", "2.0", "s"]
     assert lines[2].endswith("1.0 MB of 2.0 MB")
     assert [row[2] for row in node_rows(view, only_open=True)] == ["pulling", "failed"]
-    assert list(overview_lines({"here": [], "nodes": []})) == ["no node fetches images ahead"]
+    assert list(overview_lines({"here": [], "nodes": []})) == ["no node is prefetching, or has prefetched recently"]
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("90s", 90), ("15m", 900), ("2h", 7200)])

@@ -72,7 +72,10 @@ async def test_an_image_that_is_prefetched_and_then_pulled_counts_once(tmp_path:
 
         await run(*COMMAND, "prefetch", "registry.test/app:v1", "--wait", "--agent", url)
         assert await pull_and_count() == (size, 1)
-        assert ", 0% of it not from registries" in await run(*COMMAND, "status", "--agent", url)
+        status = await run(*COMMAND, "status", "--agent", url)
+        assert "saved:      0 B of registry traffic, 0% of" in status
+        assert "images:     1 pulled in the cluster, 1 on this node" in status
+        assert "registry.test/app:v1" in await run(*COMMAND, "images", "--agent", url), "push is off"
         assert await pull_and_count() == (2 * size, 2), "the second pull is a saving"
 
 

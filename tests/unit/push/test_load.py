@@ -161,7 +161,8 @@ def test_saving_a_manifest_that_arrives_cut_off_says_so(monkeypatch):
 
 async def test_push_is_off_by_default(tmp_path, capsys):
     async with agents(tmp_path, push=Settings().push) as (agent,):
-        assert await agent.command("images") == 1
+        assert await agent.command("images") == 0
+        assert await agent.command("remove", "app:dev") == 1
         assert "set push = true" in capsys.readouterr().err
         assert (await agent.send("POST", f"{APP}/blobs/uploads/")).status == 405
         assert (await agent.send("GET", "/v2/", token="")).status == 200
@@ -403,7 +404,7 @@ async def test_the_push_token_prefetches_pushed_images_and_no_others(tmp_path, c
         )
         monkeypatch.setenv("SKVALLER_PUSH_TOKEN", f"{agent.token}0")
         assert await agent.command("prefetch", "skvaller.internal/app:dev") == 1
-        assert capsys.readouterr().err.count("takes the cluster secret") == 2
+        assert capsys.readouterr().err.count("requires the cluster secret") == 2
 
 
 async def test_one_pattern_saves_all_that_a_new_cluster_needs(tmp_path, load):

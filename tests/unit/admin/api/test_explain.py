@@ -134,7 +134,7 @@ async def test_every_object_is_told_with_its_source_and_reason() -> None:
     explanation = await world.explainer.explain(REPOSITORY, Tag("v1"))
     assert explanation.image == "registry.test/lib/app:v1"
     assert explanation.digest == str(ROOT)
-    assert explanation.meaning == "the registry says so now"
+    assert explanation.meaning == "the registry resolved it just now"
     assert explanation.complete
     assert [(each.role, each.size, each.source) for each in explanation.parts] == [
         ("manifest", len(MANIFEST), "store"),
@@ -177,7 +177,10 @@ async def test_what_is_against_a_holder_is_told() -> None:
     assert "wrong bytes" in remarks["doubted"]
     assert explained.holders == 4
     world.trusted.holding[LAYER] = []
-    assert part(await world.explainer.explain(REPOSITORY, ROOT), LAYER).why == "all nodes that hold it are in doubt"
+    assert (
+        part(await world.explainer.explain(REPOSITORY, ROOT), LAYER).why
+        == "all nodes that hold it may have served wrong bytes"
+    )
 
 
 async def test_a_holder_that_cannot_be_reached_is_told_with_the_reason() -> None:
@@ -188,7 +191,7 @@ async def test_a_holder_that_cannot_be_reached_is_told_with_the_reason() -> None
     explanation = await replace(world.explainer, closed=lambda: {"cut-off": "no answer"}).explain(REPOSITORY, ROOT)
     assert [(each.name, each.remark) for each in part(explanation, LAYER).candidates] == [
         ("well", ""),
-        ("cut-off", "not asked until the path to it works: no answer"),
+        ("cut-off", "not asked until it can be reached: no answer"),
     ]
     assert part(explanation, CONFIG).source == "upstream"
     assert "can be reached" in part(explanation, CONFIG).why
@@ -227,7 +230,7 @@ async def test_what_the_rules_for_registries_say_is_told(policy: Policy, sources
     assert {each.source for each in explanation.parts} == sources
     assert explanation.protected == protected
     text = "\n".join(explanation_lines(asdict(explanation)))
-    assert ("would not come from here" in text) == (sources == {"aside"})
+    assert ("would bypass the mirror" in text) == (sources == {"aside"})
     assert ("private" in text) == protected
 
 
@@ -305,7 +308,7 @@ async def test_an_image_that_contains_itself_or_has_too_many_objects_ends(monkey
     explanation = await world.explainer.explain(REPOSITORY, Digest.of(data))
     assert len(explanation.parts) == 5
     assert not explanation.complete
-    assert "not all" in "\n".join(explanation_lines(asdict(explanation)))
+    assert "incomplete" in "\n".join(explanation_lines(asdict(explanation)))
 
 
 async def test_nothing_that_others_chose_writes_a_line_of_its_own_or_speaks_to_the_terminal() -> None:
@@ -318,8 +321,8 @@ async def test_nothing_that_others_chose_writes_a_line_of_its_own_or_speaks_to_t
     lines = list(explanation_lines(asdict(explanation)))
     assert all(line.isprintable() for line in lines)
     assert [line for line in lines if line.startswith("    would come")] == [
-        "    would come from store: this node has it",
-        "    would come from upstream: no other node holds it",
+        "    would come from the local store: this node has it",
+        "    would come from the registry: no other node holds it",
     ]
 
 
@@ -359,8 +362,8 @@ async def test_the_last_answer_about_each_object_and_the_tag_is_told() -> None:
     assert (last["layer"]["status"], last["layer"]["message"]) == (404, "not here")
     text = "\n".join(explanation_lines(answer))
     assert re.search(r"\(HEAD\), answered 200 after \d\.\d{3} s\n", text), "a HEAD has no content, from nobody"
-    assert re.search(r"answered 200 from scene: first byte after \d\.\d{3} s, 6 bytes in \d\.\d{3} s", text)
-    assert re.search(r"answered 404 after \d\.\d{3} s, so that the runtime asks the registry itself: not here", text)
+    assert re.search(r"answered 200 from the registry: first byte after \d\.\d{3} s, 6 B in \d\.\d{3} s", text)
+    assert re.search(r"answered 404 after \d\.\d{3} s, which sends the runtime to the registry: not here", text)
 
 
 async def test_a_client_without_ns_is_journalled_under_the_registry_in_its_path() -> None:

@@ -124,7 +124,7 @@ async def test_the_status_tells_how_many_containers_found_their_image(tmp_path: 
             agent.metrics.container_started(was_here)
         after = await agent.ask("status")
     assert not [line for line in status_lines(before) if "containers" in line]
-    assert "new containers: 2 of 3 found their image here" in status_lines(after)
+    assert "containers: 2 of 3 new ones did not have to wait for a pull" in status_lines(after)
 
 
 @pytest.mark.parametrize("what", ["nginx:1.27", f"{NGINX}:1.27", f"{NGINX}@{DIGEST}", str(DIGEST), "nginx:1.2"])
@@ -197,12 +197,12 @@ async def test_only_so_many_may_listen(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        (["status"], "not from registries"),
+        (["status"], "saved:      3.0 kB of registry traffic, 100% of what this node pulled\n"),
         (["members"], "node-a*"),
         (["find", "nginx:1.27"], f"{DIGEST} is on 1 node\n"),
         (["find", "nosuchimage"], "no node is known to have nosuchimage"),
         (["transfers"], "no transfers"),
-        (["top"], "from peer node-b (not in the store)"),
+        (["top"], "3.0 kB from node-b in "),
     ],
 )
 async def test_commands_show_what_the_agent_tells_and_without_a_terminal_in_no_colour(

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import aiohttp
 import pytest
 
 from mirror.core.content.chunks import Piece
 from mirror.core.content.source import Body, Content, MemoryBody, Request
-from mirror.core.content.trace import What
+from mirror.core.content.trace import Step, What
 from mirror.core.observability import journal as journal_module
-from mirror.core.observability.journal import Journal
+from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.logs import WARNINGS_MAX, WINDOW_S, JsonFormatter, RateLimit
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
@@ -82,13 +84,15 @@ async def test_a_pull_is_one_entry_and_one_line_with_source_bytes_time_steps_and
     assert entry.complete
     assert 0 <= entry.seconds <= entry.duration_s < 5
     (line,) = caplog.messages
-    left = "(not in the store, node-b no longer has it)"
-    for part in ("registry.test/lib/app blob", str(DIGEST), "3,000 bytes", "peer node-c", left, "[pull-7]"):
-        assert part in line
+    expected = (
+        rf"registry.test/lib/app blob {str(DIGEST)[:19]}: 3.0 kB from node-c in \d.\d\d s.* \(node-b no longer has it\)"
+    )
+    assert re.fullmatch(rf"{expected} \[pull-7\]", line)
     (record,) = caplog.records
     written = json.loads(JsonFormatter().format(record))
     assert written["message"] == line
     assert (written["id"], written["bytes"], written["source"], written["level"]) == ("pull-7", 3000, "peer", "info")
+    assert (written["digest"], written["steps"]) == (str(DIGEST), list(entry.steps))
 
 
 async def test_what_a_peer_is_given_is_told_with_its_name_and_is_not_the_last_answer_of_the_runtime(
@@ -99,7 +103,7 @@ async def test_what_a_peer_is_given_is_told_with_its_name_and_is_not_the_last_an
         await fetch(session, **{READER_HEADER: "node%20z"})
         await fetch(session, **{READER_HEADER: "x%0AERROR"})
     assert [entry.reader for entry in journal.recent()] == ["", "node z"], "a name never begins another line"
-    assert "3,000 bytes to node z from peer" in caplog.messages[0]
+    assert "3.0 kB sent to node z while downloading from node-c" in caplog.messages[0]
     assert journal.last("registry.test", f"lib/app/blobs/{DIGEST}") is None
 
 
@@ -138,6 +142,35 @@ async def test_only_so_much_is_kept_and_the_latest_is(monkeypatch: pytest.Monkey
     assert journal.last("registry.test", f"c/blobs/{DIGEST}") is not None
     assert [entry.repository for entry in journal.recent(after=1)] == ["registry.test/c", "registry.test/b"]
     assert len(journal.recent(limit=1)) == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"source": "store"}, "8.0 MB from the local store in 2.00 s, 4.0 MB/s"),
+        (
+            {"source": "upstream", "steps": (str(Step(What.LED, "upstream")),)},
+            "8.0 MB from the registry in 2.00 s, 4.0 MB/s",
+        ),
+        (
+            {"source": "peer_in_flight", "holder": "n2", "steps": (str(Step(What.FOLLOWED, "peer", "n2")),)},
+            "8.0 MB from n2 in 2.00 s, 4.0 MB/s",
+        ),
+        ({"source": "store", "face": "peer", "reader": "n3"}, "8.0 MB sent to n3 in 2.00 s, 4.0 MB/s"),
+        (
+            {"source": "in_flight", "holder": "n2", "face": "peer", "reader": "n3"},
+            "8.0 MB sent to n3 while downloading from n2 in 2.00 s, 4.0 MB/s",
+        ),
+        (
+            {"source": "peer", "holder": "n2", "bytes": 900, "seconds": 1.5, "complete": False},
+            "900 B from n2 in 2.00 s, first byte after 1.5 s, interrupted",
+        ),
+    ],
+)
+def test_a_log_line_says_how_much_went_from_where_to_where_and_how_fast(changes: dict[str, object], text: str) -> None:
+    layer = Entry(0.0, "GET", 200, 0.1, id="7", repository="r.test/app", kind="blobs", reference=str(DIGEST))
+    layer = replace(layer, digest=str(DIGEST), bytes=8_000_000, duration_s=2.0, complete=True)
+    assert str(replace(layer, **changes)) == f"r.test/app blob {str(DIGEST)[:19]}: {text} [7]"
 
 
 class Clock:

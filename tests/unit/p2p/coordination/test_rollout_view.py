@@ -238,12 +238,12 @@ def test_the_command_draws_every_node_once_even_if_what_they_say_is_no_tree() ->
         herd.parts["ann"] = Part(taking=True, giver="me", done=250, size=SIZE, readers=("me", "cyd"))
         herd.parts["cyd"] = Part(held=True)
         lines = list(herd_lines(await herd.look()))
-        assert lines[0] == "2 nodes are fetching it, of 1.0 kB each; 750 B so far"
+        assert lines[0] == "2 nodes downloading 1.0 kB each; 750 B done in all"
         assert sorted(line.split()[0] for line in lines[1:]) == ["ann", "cyd", "me"]
         assert "  cyd  has it" in lines
 
     play(scene)
-    assert list(herd_lines({"nodes": []})) == ["no node is fetching it"]
+    assert list(herd_lines({"nodes": []})) == ["no node is downloading it"]
 
 
 def test_relays_are_asked_who_gave_an_object_and_those_that_do_not_say_cost_a_bounded_time() -> None:

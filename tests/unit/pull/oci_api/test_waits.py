@@ -102,10 +102,10 @@ async def test_who_held_an_answer_up_is_known(kind: str) -> None:
 @pytest.mark.parametrize(
     ("seconds", "source_s", "reader", "told"),
     [
-        (0.1, 2.0, "", "; waited 2.00 s for more bytes from peer node-b"),
-        (2.0, 0.1, "", "; waited 2.00 s for the first byte from peer node-b"),
-        (0.1, 0.1, "", "; waited 2.30 s for the client to take it"),
-        (0.1, 0.1, "node-c", "; waited 2.30 s for node-c to take it"),
+        (0.1, 2.0, "", "; waited 2.00 s for more bytes from node-b"),
+        (2.0, 0.1, "", "; waited 2.00 s for the first byte from node-b"),
+        (0.1, 0.1, "", "; waited 2.30 s for the client to read it"),
+        (0.1, 0.1, "node-c", "; waited 2.30 s for node-c to read it"),
         (0.8, 0.8, "", ""),
         (0.1, None, "", ""),
     ],
@@ -119,4 +119,4 @@ def test_top_tells_it_of_slow_answers(seconds: float, source_s: float | None, re
     view = {"status": status | {"index": index, "client_bytes": {}}, "transfers": {"answers": [], "fetching": []}}
     if source_s is not None:  # an older agent does not say
         entry["source_s"] = source_s
-    assert list(top_lines(view | {"pulls": [entry]}))[-1].endswith(f"from peer node-b{told}")
+    assert list(top_lines(view | {"pulls": [entry]}))[-1].endswith(f"from node-b in 2.50 s{told}")

@@ -1,0 +1,56 @@
+"""Describes sizes, sources and responses in plain words, so that the log and the commands use the same ones."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.trace import Step, What
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
+_ROUTINE_STEPS: Final = frozenset(
+    str(Step(what, source))
+    for what, source in (
+        (What.ABSENT, "store"),
+        (What.ABSENT, "peer"),
+        (What.LED, "peer"),
+        (What.LED, "upstream"),
+    )
+)
+
+
+def size_text(size: float) -> str:
+    """A number of bytes with a decimal unit: 31.4 MB."""
+    for unit in _UNITS:
+        if size < 1000 or unit == _UNITS[-1]:
+            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1000
+    raise AssertionError
+
+
+def source_text(source: str, holder: str) -> str:
+    """Where content came from. `source` and `holder` are those of a `mirror.core.content.source.Content`."""
+    if source == "store":
+        return "the local store"
+    return holder or ("another node" if source.startswith("peer") else "the registry")
+
+
+def route_text(source: str, holder: str, reader: str | None) -> str:
+    """Where content came from and where it went. `reader` is the node that requested it, or None for a local client."""
+    origin = source_text(source, holder)
+    if reader is None:
+        return f"from {origin}"
+    sent = f"sent to {reader or 'another node'}"
+    return sent if source == "store" else f"{sent} while downloading from {origin}"
+
+
+def steps_text(steps: Sequence[str], holder: str) -> str:
+    """The unusual steps of a request, in parentheses after a space, or "".
+
+    Steps that the source already implies are left out, such as that a downloaded layer was not in the store.
+    """
+    followed = str(Step(What.FOLLOWED, "peer", holder))
+    unusual = [step for step in steps if step not in _ROUTINE_STEPS and step != followed]
+    return f" ({', '.join(unusual)})" if unusual else ""
