@@ -195,8 +195,12 @@ async def exchange_rules(live: LiveSettings, cluster: Cluster) -> None:
 
 async def wait_for_rules(node: Node) -> None:
     """Wait until this node has the other members' state, which includes their protected registries."""
-    while not node.members() or node.gauges().owners_behind:  # noqa: ASYNC110 - gossip has no event for this
+    await anext(node.events(), None)
+    # A member is known before its keys are, and gossip has no event for a replica that has caught up.
+    while True:
         await asyncio.sleep(POLL_S)
+        if not node.gauges().owners_behind:
+            return
 
 
 async def at_most(seconds: float, waiting: Awaitable[object]) -> None:

@@ -107,7 +107,7 @@ def run(options: argparse.Namespace) -> int:
     try:
         code = uvloop.run(run_agent(settings, read, file, little_cpu=little_cpu))
     except* (ListenError, GossipError, OSError) as group:
-        for error in _leaves(group):
+        for error in dict.fromkeys(_leaves(group)):  # a failed gossip node raises its error in several tasks
             complain(error)
     return code
 

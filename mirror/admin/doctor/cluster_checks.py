@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from gossip.network.join_diagnosis import is_loopback
 from mirror.admin.doctor.facts import PROBE_REGISTRY
 from mirror.admin.doctor.findings import Finding, Level
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from mirror.admin.doctor.facts import NodeFacts, Reach
 
@@ -31,6 +32,7 @@ def check_members(facts: NodeFacts) -> Iterator[Finding]:
         jobs = sum(each.get("jobs", False) for each in members)
         more = f" and {jobs} job agent{'s' * (jobs > 1)}" if jobs else ""
         yield Finding("cluster", Level.OK, f"The agent knows {_nodes(len(members) - jobs)}{more}.")
+        yield from _check_loopback(agent)
     elif alone := agent.get("alone"):
         yield Finding(
             "cluster",
@@ -59,9 +61,9 @@ def check_members(facts: NodeFacts) -> Iterator[Finding]:
         yield Finding(
             "cluster",
             Level.PROBLEM,
-            f"No other node is known, and seeds cannot be reached: {_listed(unreachable)}.",
+            f"No other node is known, and these seeds do not work: {_listed(unreachable)}.",
             "Nothing is shared between nodes.",
-            "Open the router port (29993) between nodes, or list seeds that are running.",
+            "List the router ports (29993) of running nodes as seeds, and open that port between nodes.",
         )
     else:
         yield Finding(
@@ -70,6 +72,20 @@ def check_members(facts: NodeFacts) -> Iterator[Finding]:
             "No other node is known, although the seeds can be reached.",
             "Agents silently refuse a node with a different cluster secret or cluster name.",
             "Compare the secret_file (sha256sum) and the `cluster` setting on both nodes.",
+        )
+
+
+def _check_loopback(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    nodes = [*filter(None, [agent.get("me")]), *agent["members"]]
+    addresses = {each["name"]: each["address"] for each in nodes if "address" in each}
+    on_loopback = [name for name, address in addresses.items() if is_loopback(address)]
+    if 0 < len(on_loopback) < len(addresses):
+        yield Finding(
+            "cluster",
+            Level.WARNING,
+            f"The cluster is on a network, but these nodes advertise a loopback address: {_named(on_loopback)}.",
+            "Nodes on other machines cannot download from them.",
+            "Set `address` on those nodes to auto, or to their address on that network.",
         )
 
 

@@ -1,4 +1,4 @@
-"""Logs the members that go down, and their return.
+"""Logs the members that go down, their return, and loopback addresses that other members cannot reach.
 
 Members that join or leave in order are not logged: an upgrade of N nodes would write N lines on each of them.
 """
@@ -9,35 +9,75 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from gossip import Status
+from gossip import Failed, Joined, Left, MemberEvent, Status
+from gossip.network.join_diagnosis import is_loopback, loopback_problem
 from mirror.core.ticks import to_tick
 
 if TYPE_CHECKING:
-    from gossip import Node
+    from collections.abc import Collection
+
+    from gossip import Member, Node
 
 log = logging.getLogger("mirror.members")
 
-POLL_S: Final = 2.0
+BATCH_S: Final = 2.0
+"""The period at which events are logged together, so that a partition takes few lines."""
 NAMED_MAX: Final = 50
+DOWN_MAX: Final = 10_000
+"""The most failed members that are remembered in order to log their return."""
 
 
 async def log_members(node: Node) -> None:
-    """Runs until it is cancelled."""
-    down: set[str] = set()
-    downs = 0
-    while True:
-        if down or downs != node.counters.downs:  # the roster of a large cluster takes milliseconds
-            downs = node.counters.downs
-            statuses = {member.name: member.status for member, _, _ in node.roster()}
-            before, down = down, {name for name, status in statuses.items() if status is Status.DOWN}
-            if lost := down - before:
-                log.warning("%s down: no response to probes", _members_are(lost))
-            if back := {name for name in before - down if node.member(name)}:
-                log.info("%s up again", _members_are(back))
-        await asyncio.sleep(to_tick(POLL_S))
+    """Run until cancelled, or until the node is closed."""
+    down: dict[str, None] = {}
+    warned: set[str] = set()
+    events = node.events()
+    async for first in events:
+        await asyncio.sleep(to_tick(BATCH_S))
+        batch = [event for event in (first, *events.pending()) if isinstance(event, MemberEvent)]
+        _log_failures(batch, down)
+        joined = (event.member for event in batch if isinstance(event, Joined))
+        for warning in (_loopback_warning(node.me, member) for member in joined):
+            if warning and len(warned) < NAMED_MAX and warning not in warned:
+                warned.add(warning)
+                log.warning("%s", warning)
 
 
-def _members_are(names: set[str]) -> str:
+def _log_failures(events: Collection[MemberEvent], down: dict[str, None]) -> None:
+    """Log the net effect of the events, and update `down`, the members that were logged as down."""
+    lost, back = [], []
+    for name, event in {event.member.name: event for event in events}.items():
+        if event.member.status is Status.DOWN:  # in a mass failure, this is a minute before `Failed`
+            if name not in down:
+                down[name] = None
+                lost.append(name)
+        elif name in down:
+            del down[name]
+            if not isinstance(event, Failed | Left):
+                back.append(name)
+    while len(down) > DOWN_MAX:
+        del down[next(iter(down))]
+    if lost:
+        log.warning("%s down: no response to probes", _members_are(lost))
+    if back:
+        log.info("%s up again", _members_are(back))
+
+
+def _loopback_warning(me: Member, member: Member) -> str:
+    if loopback_problem(me.address, member.address, member.router_port):
+        return (
+            f"this agent advertises the loopback address {me.address}, so members on other machines cannot reach it: "
+            "set `address` to auto, or to this machine's address on their network"
+        )
+    if is_loopback(member.address) and not is_loopback(me.address):
+        return (
+            f"member {member.name} advertises the loopback address {member.address}, so members on other machines "
+            "cannot reach it: set its `address`"
+        )
+    return ""
+
+
+def _members_are(names: Collection[str]) -> str:
     listed = ", ".join(sorted(names)[:NAMED_MAX])
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     return f"member {listed} is" if len(names) == 1 else f"members {listed}{more} are"

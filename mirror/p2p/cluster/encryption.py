@@ -15,7 +15,8 @@ from mirror.p2p.cluster.index import PEER_TLS
 if TYPE_CHECKING:
     from gossip import Node
 
-POLL_S: Final = 2.0
+BATCH_S: Final = 2.0
+"""The period at which changes of the members are checked together, because each check lists all members."""
 
 log = logging.getLogger("mirror.cluster.encryption")
 
@@ -28,9 +29,14 @@ def unencrypted_members(node: Node) -> list[str]:
 
 
 async def log_unencrypted_members(node: Node) -> None:
-    """Log when the first member without TLS appears, and when the last one is gone. Runs until it is cancelled."""
+    """Log when the first member without TLS appears, and when the last one is gone. Runs until the node is closed."""
+    if PEER_TLS not in node.me.attributes:
+        return
     before: list[str] = []
-    while True:
+    events = node.events()
+    async for _ in events:
+        await asyncio.sleep(to_tick(BATCH_S))
+        events.pending()
         names = unencrypted_members(node)
         if names and not before:
             log.warning(
@@ -41,4 +47,3 @@ async def log_unencrypted_members(node: Node) -> None:
         elif before and not names:
             log.info("all members use TLS now")
         before = names
-        await asyncio.sleep(to_tick(POLL_S))

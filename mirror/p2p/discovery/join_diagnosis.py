@@ -1,111 +1,119 @@
-"""Why an agent is alone that has seeds: found out within some seconds, logged, and repeated for as long as it is so."""
+"""Logs that the agent has joined its cluster, or why it is still alone.
+
+The reason comes from `gossip.Node.diagnose_seeds`. `status` and `doctor` show it too.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 import time
-from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
-from gossip import Knock
+from gossip import JoinCause
 from mirror.core.ticks import to_tick
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from gossip import ClusterSecret, Node
+    from gossip import ClusterSecret, Member, Node, SeedProblem, Subscription
 
-LOOK_S: Final = 2.0
 ALONE_S: Final = 3.0
-"""An agent that can join has done so by then, and the reason is logged within `ALONE_S` + `TRY_S`."""
-TRY_S: Final = 2.0
+"""How long an agent is alone before its seeds are tested. A join that works takes less."""
+DIAGNOSIS_S: Final = 4.0
+"""The time limit for testing the seeds."""
 AGAIN_S: Final = 20.0
-"""How often the seeds of an agent that is alone are tried."""
+"""How often the seeds are tested while the agent is alone."""
 REPEAT_S: Final = 300.0
-"""How often the same reason is logged."""
-PLACES_MAX: Final = 16
+"""How often an unchanged reason is logged."""
+BATCH_S: Final = 2.0
+"""The period at which the events of a joined agent are checked together, because each check lists all members."""
+LOOKUP_S: Final = 2.0
+ADDRESSES_MAX: Final = 16
+"""The limits of `seed_places`: the time to resolve one name, and the length of the result."""
 
 log = logging.getLogger("mirror.joining")
 
 
 class Joining:
-    """Watches whether `node` meets others. `seeds` tells them as they are now, as `host:port`."""
+    """Reports whether `node` knows other members. `seeds` returns the current seeds as `host:port`.
 
-    def __init__(self, node: Node, seeds: Callable[[], Sequence[str]], secret: ClusterSecret | None) -> None:
+    `secret` is not used, because the node has it. `reason` says why the agent is alone. It is empty if the agent has
+    joined, or has no seed but itself.
+    """
+
+    def __init__(self, node: Node, seeds: Callable[[], Sequence[str]], secret: ClusterSecret | None = None) -> None:
         self._node = node
         self._seeds = seeds
-        self._keys = [keys.public for keys in secret.curve_keys()] if secret else [b""]
         self.reason = ""
-        """Why this agent is alone; "" when it is not, or has nobody to join."""
 
     async def watch(self) -> None:
-        """Find out and log it, until cancelled."""
-        alone_since, told_at, told = time.monotonic(), 0.0, ""
+        """Log each join, and the reason while the agent is alone. Runs until it is cancelled or the node is closed."""
+        events = self._node.events()
         while True:
-            await asyncio.sleep(to_tick(LOOK_S))
+            async with asyncio.TaskGroup() as tasks:
+                diagnosing = tasks.create_task(self._log_reasons())
+                members = await self._wait_for_members(events)
+                diagnosing.cancel()
+            self.reason = ""
+            if not members:
+                return
+            more = f" and {len(members) - 1} more" if members[1:] else ""
+            log.info("this agent has joined the cluster: it knows %s%s", members[0].name, more)
+            async for _ in events:
+                await asyncio.sleep(to_tick(BATCH_S))
+                events.pending()
+                if not self._node.members():
+                    break
+
+    async def _wait_for_members(self, events: Subscription) -> list[Member]:
+        """Return the members as soon as there are any, or an empty list when the node is closed."""
+        async for _ in events:
             if members := self._node.members():
-                if told:
-                    log.info("this agent has joined: it knows %d others", len(members))
-                alone_since, told, self.reason = time.monotonic(), "", ""
-                continue
-            if time.monotonic() - alone_since < ALONE_S:
-                continue
-            self.reason = await self._find_reason()
-            if self.reason and (self.reason != told or time.monotonic() - told_at > REPEAT_S):
+                return members
+        return []
+
+    async def _log_reasons(self) -> None:
+        logged, logged_at = "", 0.0
+        await asyncio.sleep(ALONE_S)
+        while True:
+            problems = await self._node.diagnose_seeds(address_seeds(self._seeds()), timeout_s=DIAGNOSIS_S)
+            self.reason = "; ".join(map(_describe, problems))
+            if self.reason and (self.reason != logged or time.monotonic() - logged_at > REPEAT_S):
                 log.warning("this agent is alone: %s", self.reason)
-                told, told_at = self.reason, time.monotonic()
-            alone_since = time.monotonic() + AGAIN_S - ALONE_S
+                logged, logged_at = self.reason, time.monotonic()
+            await asyncio.sleep(AGAIN_S)
 
-    async def _find_reason(self) -> str:
-        me = self._node.me
-        places = await seed_places(self._seeds(), (me.address, me.router_port))
-        others = [place for place in places if place[1] != me.router_port or not _is_here(place[0])]
-        found = await asyncio.gather(*(self._try(*place) for place in others))
-        return "" if self._node.members() else "; ".join(found)
 
-    async def _try(self, host: str, port: int) -> str:
-        """What is wrong with one seed."""
-        place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        knocks = (self._node.knock(host, port, publishes=False, server_key=key, timeout_s=TRY_S) for key in self._keys)
-        found = await asyncio.gather(*knocks)
-        if Knock.LET_IN in found:
-            return (
-                f"{place} has the same secret, but does not answer. Its setting `cluster` is probably not "
-                f"{self._node.config.cluster!r}; its log names this agent then"
-            )
-        if Knock.REFUSED in found:
-            return f"{place} has another secret: compare the secret_file of both (sha256sum)"
-        return f"{place} does not answer: no agent runs there, or the port is closed"
+def _describe(problem: SeedProblem) -> str:
+    if problem.cause is JoinCause.OTHER_SECRET:
+        return f"{problem}: compare the secret_file of both (sha256sum)"
+    return str(problem)
+
+
+def address_seeds(seeds: Sequence[str]) -> list[str]:
+    """Return the seeds of the form `host:port`, without URLs and Leases."""
+    return [seed for seed in seeds if "/" not in seed and re.fullmatch(r".+:[0-9]+", seed)]
 
 
 async def seed_places(seeds: Sequence[str], me: tuple[str, int]) -> list[tuple[str, int]]:
-    """Where those seeds lead that are a host and a port, `me` excluded; names that lead nowhere stay."""
+    """Resolve the `host:port` seeds to addresses other than `me`. A name that cannot be resolved is returned as is.
+
+    `doctor` uses this for agents of earlier releases, which cannot test their seeds themselves.
+    """
     places: dict[tuple[str, int], None] = {}
-    for seed in seeds:
-        host, _, port = str(seed).rpartition(":")
-        if "/" in seed or not host or not port.isdecimal():
-            continue  # a page, or a Lease
+    for seed in address_seeds(seeds):
+        host, _, port = seed.rpartition(":")
         try:
-            async with asyncio.timeout(TRY_S):
+            async with asyncio.timeout(LOOKUP_S):
                 found = await asyncio.get_running_loop().getaddrinfo(
                     host.strip("[]"), int(port), type=socket.SOCK_STREAM
                 )
-        except OSError:  # includes the time-out
+        except OSError:  # includes the timeout
             places[host, int(port)] = None
         else:
             places.update(((str(each[4][0]), int(port)), None) for each in found)
     places.pop(me, None)
-    return list(places)[:PLACES_MAX]
-
-
-def _is_here(host: str) -> bool:
-    """Whether an address is this machine's own: only then can a socket be bound to it."""
-    try:
-        kind = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
-        with socket.socket(kind, socket.SOCK_DGRAM) as trial:
-            trial.bind((host, 0))
-    except (OSError, ValueError):
-        return False
-    return True
+    return list(places)[:ADDRESSES_MAX]

@@ -60,7 +60,7 @@ async def test_a_seed_that_does_not_answer_is_named_until_it_does(lab: Lab) -> N
     await logged(second, f"alone: {first.node.address}:{ROUTER_PORT} does not answer")
     await first.start()
     await all_met([first, second])
-    await logged(second, "has joined: it knows 1 others")
+    await logged(second, "has joined the cluster: it knows n1")
 
 
 async def test_a_first_node_that_is_its_own_seed_has_nothing_to_say(lab: Lab) -> None:

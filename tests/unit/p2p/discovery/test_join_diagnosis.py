@@ -1,4 +1,4 @@
-"""The reason why an agent is alone is logged again for as long as it is so."""
+"""An agent logs that it has joined, and repeats the reason for as long as it is alone."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ import pytest
 from gossip import Config, Node
 from mirror.p2p.discovery import join_diagnosis as joining
 from mirror.p2p.discovery.join_diagnosis import Joining, seed_places
+from tests.integration.gossip.nodes import configs
 from tests.ports import free_port
+from tests.waiting import until
 
 
-async def test_the_same_reason_is_repeated_now_and_then(
+async def test_an_unchanged_reason_is_logged_periodically(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name, value in {"LOOK_S": 0.01, "ALONE_S": 0.0, "AGAIN_S": 0.0, "TRY_S": 0.1, "REPEAT_S": 0.5}.items():
+    for name, value in {"ALONE_S": 0.0, "AGAIN_S": 0.0, "DIAGNOSIS_S": 0.1, "REPEAT_S": 0.5}.items():
         monkeypatch.setattr(joining, name, value)
     seed = f"127.0.0.1:{free_port()}"
     async with Node(Config(name="a", publish_port=free_port(), router_port=free_port())) as node:
@@ -25,10 +27,20 @@ async def test_the_same_reason_is_repeated_now_and_then(
                 await asyncio.sleep(0.05)
         watching.cancel()
     assert set(caplog.messages) == {
-        f"this agent is alone: {seed} does not answer: no agent runs there, or the port is closed"
+        f"this agent is alone: {seed} does not answer: no node runs there, or the port is closed"
     }
 
 
-async def test_pages_and_this_agent_itself_are_no_places_to_try() -> None:
+async def test_urls_leases_and_this_agent_itself_are_not_seed_addresses() -> None:
     seeds = ["https://example.com/seeds", "lease:a", "127.0.0.1:29993", "127.0.0.1:29994"]
     assert await seed_places(seeds, ("127.0.0.1", 29993)) == [("127.0.0.1", 29994)]
+
+
+async def test_a_join_is_logged_once_and_the_watch_ends_with_the_node(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "mirror.joining")
+    first, second = configs(2)
+    async with Node(first), Node(second) as node:
+        watching = asyncio.create_task(Joining(node, lambda: second.seeds, None).watch())
+        await until(lambda: caplog.messages)
+    await watching
+    assert caplog.messages == ["this agent has joined the cluster: it knows node0"]
