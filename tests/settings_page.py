@@ -25,13 +25,13 @@ def table() -> str:
 
 def _row(setting) -> str:
     restart = "no" if setting.name in RELOADED else "yes"
-    return f"| `{setting.name}` | {_default(setting)} | {restart} | {_cell(setting.metadata['help'])} |\n"
+    return f"| `{setting.name}` | {_default(setting)} | {restart} | {cell(setting.metadata['help'])} |\n"
 
 
 def registries_table() -> str:
     """A row for each key that a registry's table can have."""
     keys = {**POLICY_KEYS, **PLACE_KEYS}
-    return REGISTRIES_HEAD + "".join(f"| `{name}` | {_cell(key.help)} |\n" for name, key in keys.items())
+    return REGISTRIES_HEAD + "".join(f"| `{name}` | {cell(key.help)} |\n" for name, key in keys.items())
 
 
 def _default(setting) -> str:
@@ -43,8 +43,10 @@ def _default(setting) -> str:
     return "none" if value in ("", None) else f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _cell(text: str) -> str:
-    return re.sub(r"([<>|])", r"\\\1", text)
+def cell(text: str) -> str:
+    """Plain text as a table cell. Markdown's special characters are escaped, except between backquotes."""
+    escaped = {"<": "&lt;", ">": "&gt;", "*": "\\*"}
+    return re.sub(r"`[^`]*`|[<>*]", lambda found: escaped.get(found[0], found[0]), text).replace("|", "\\|")
 
 
 def write(page: Path, head: str, table: str) -> None:

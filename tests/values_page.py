@@ -8,7 +8,7 @@ import re
 import yaml
 
 from tests.k8s.tools import CHART, ROOT
-from tests.settings_page import write
+from tests.settings_page import cell, write
 
 PAGE = ROOT / "docs" / "reference" / "values.md"
 HEAD = "| value | default | meaning |\n|---|---|---|\n"
@@ -46,8 +46,7 @@ def _comment_above(lines: list[str], number: int) -> str:
     while (line := lines[number - 1].strip()).startswith("#"):
         words[:0] = line.removeprefix("#").split()
         number -= 1
-    text = re.sub(r"([<>|*])(?=(?:[^`]*`[^`]*`)*[^`]*$)", r"\\\1", " ".join(words))  # outside of backquotes
-    return re.sub(r"docs/(\S+?\.md(?:#[\w-]+)?)", r"[\1](../\1)", text.replace("[", "\\[").replace("]", "\\]"))
+    return re.sub(r"docs/(\S+?\.md(?:#[\w-]+)?)", r"[\1](../\1)", cell(" ".join(words)))
 
 
 def _default(value: object) -> str:
