@@ -1,0 +1,264 @@
+"""Compares pulls through the mirror with direct pulls, under conditions that could make the mirror slower.
+
+    python -m tests.benchmark.never_slower [--only NAME,NAME] [--cpu SHARE] [--commit COMMIT] [--logs]
+
+Each condition gets a new lab with real containerds. A node without an agent and a node with one pull images of the same
+size from the same servers, one after the other. The budget is 1.25 times the direct pull plus 2 s. `copies` is what the
+registry's storage sent during the pull through the mirror.
+
+A busy node's agent is limited to `--cpu` of a core by a control group, and its containerd is not. The default is the
+chart's CPU request. Needs root, nginx and the lab's tools. Exits with 1 if a condition misses its budget.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from itertools import count
+from types import SimpleNamespace
+
+import yaml
+
+from mirror.p2p.coordination.claims import YOUNG_S
+from tests.integration.agents import ROOT, Agent, all_see, start_agents
+from tests.integration.ordinary import CHECKOUT, code_of
+from tests.lab import Image, Lab, Node, PullError
+from tests.lab.control_group import cpu_share
+from tests.waiting import until
+
+MB = 1_000_000
+FACTOR, EXTRA_S = 1.25, 2.0
+PULL_S_MAX = 60
+NGINX = """
+daemon off; master_process off; user root; pid {home}/pid; events {{}}
+http {{
+  access_log off; sendfile on; proxy_temp_path {home}/temporary; proxy_max_temp_file_size {buffered};
+  proxy_cache_path {home}/cache keys_zone=blobs:1m use_temp_path=off;
+  map $connection $tenth_is_slow {{ "~9$" 50k; default 15m; }}
+  server {{ listen 5000; {blobs} location / {{ proxy_pass {behind}; {rules} }} }}
+}}
+"""
+
+
+@dataclass
+class Result:
+    direct_s: float
+    mirror_s: float
+    copies: float
+
+    @property
+    def budget_s(self) -> float:
+        return FACTOR * self.direct_s + EXTRA_S
+
+
+class Scene:
+    """The registry's `storage` is an nginx on its own machine, whose link can be limited. Others may be in front."""
+
+    def __init__(self, lab: Lab, options: argparse.Namespace) -> None:
+        self.lab, self.options = lab, options
+        self.agents: list[Agent] = []
+        self._numbers = count()
+
+    async def start_registry(self) -> str:
+        """Start the registry and its storage, and return the storage's URL."""
+        self.registry = await self.lab.add_registry()
+        host, port = self.registry.address.split(":")
+        url = await self.add_nginx(f"http://{host}:{int(port) + 1}")  # bypasses the lab's counting proxy, which is slow
+        self.storage = self.lab.nodes[-1]
+        return url
+
+    async def add_nginx(self, behind: str, rules: str = "", *, blobs: str = "", buffered: str = "0") -> str:
+        [machine] = await self.lab.add_machines(1)
+        home = machine.directory
+        (home / "nginx.conf").write_text(
+            NGINX.format(home=home, behind=behind, rules=rules, blobs=blobs, buffered=buffered)
+        )
+        process = machine.process("nginx", ["nginx", "-e", "stderr", "-c", home / "nginx.conf"])
+        await process.start()
+        await process.listening(machine.address, 5000)
+        return f"http://{machine.address}:5000"
+
+    async def start_nodes(self, url: str, agents: int) -> None:
+        """Start a node without an agent and some with one. All use the registry at `url`, and pull a tiny image."""
+        self.direct, *nodes = await self.lab.add_nodes(1 + agents)
+        for node in (self.direct, *nodes):
+            node.add_registry(self.registry.name, url)
+        registry = SimpleNamespace(name=self.registry.name, url=url)
+        self.agents = await start_agents(nodes, registry, code=code_of(self.options.commit))
+        warm = await self.publish(0.01)
+        await asyncio.gather(asyncio.sleep(YOUNG_S), *(node.pull(warm.name) for node in (self.direct, *nodes)))
+
+    async def publish(self, megabytes: float) -> Image:
+        return await self.registry.publish(f"lib/app{next(self._numbers)}:v1", [int(megabytes * MB)])
+
+    async def place(self, image: Image, *holders: Agent) -> None:
+        for holder in holders:
+            await holder.node.pull(image.name)
+        await all_see(self.agents, image.layers(), *(holder.node.name for holder in holders))
+
+    async def compare(self, direct: Image, *mirrored: Image, after=None) -> Result:
+        """Pull directly, and then on the first agent's node, once `after` has returned. The slowest of those counts."""
+        direct_s = await self.direct.pull(direct.name, timeout_s=PULL_S_MAX)
+        before = await self.sent_bytes()
+        if after is not None:
+            await after()
+        mirror_s = max([await timed_pull(self.agents[0].node, image) for image in mirrored])
+        return Result(direct_s, mirror_s, (await self.sent_bytes() - before) / sum(each.size() for each in mirrored))
+
+    async def compare_new_images(self, megabytes: int, after=None) -> Result:
+        """Each side gets its own image, so that no cache has seen it."""
+        return await self.compare(await self.publish(megabytes), await self.publish(megabytes), after=after)
+
+    async def sent_bytes(self) -> int:
+        [link] = json.loads(await self.storage.run("ip", "-json", "-statistics", "link", "show", "eth0"))
+        return link["stats64"]["tx"]["bytes"]
+
+
+async def timed_pull(node: Node, image: Image) -> float:
+    """Return infinity if the pull fails or times out."""
+    try:
+        return await node.pull(image.name, timeout_s=PULL_S_MAX)
+    except PullError as error:
+        print(f"{node.name} cannot pull {image.name}: {error}", file=sys.stderr)
+        return float("inf")
+
+
+async def limit_uplink(node: Node, bytes_per_s: int) -> None:
+    limit = ("tbf", "rate", f"{bytes_per_s}bps", "burst", str(max(100_000, bytes_per_s // 100)), "latency", "50ms")
+    await node.run("tc", "qdisc", "replace", "dev", "eth0", "root", *limit)
+
+
+async def ranges_from_start(scene: Scene) -> Result:
+    """the registry reads from byte 0 for each range"""
+    rules = 'proxy_set_header Range ""; proxy_force_ranges on; limit_rate 15m;'
+    await scene.start_nodes(await scene.add_nginx(await scene.start_registry(), rules), 1)
+    await limit_uplink(scene.storage, 100 * MB)
+    return await scene.compare_new_images(150)
+
+
+async def cold_cache(scene: Scene) -> Result:
+    """a cold nginx cache"""
+    rules = "proxy_cache blobs; proxy_cache_valid 200 1d;"
+    await scene.start_nodes(await scene.add_nginx(await scene.start_registry(), rules, buffered="1024m"), 1)
+    await limit_uplink(scene.storage, 10 * MB)
+    return await scene.compare_new_images(80)
+
+
+async def slow_connection(scene: Scene) -> Result:
+    """one connection in ten is throttled"""
+    storage = await scene.start_registry()
+    blob_store = await scene.add_nginx(storage, "limit_rate $tenth_is_slow;")
+    redirect = f"location ~ /blobs/sha256 {{ return 307 {blob_store}$request_uri; }}"
+    await scene.start_nodes(await scene.add_nginx(storage, blobs=redirect), 1)
+    return await scene.compare_new_images(150)
+
+
+async def slow_holder(scene: Scene) -> Result:
+    """the only holder sends 2 MB/s"""
+    await scene.start_nodes(await scene.start_registry(), 2)
+    await limit_uplink(scene.storage, 20 * MB)
+    image, holder = await scene.publish(70), scene.agents[1]
+    await scene.place(image, holder)
+    await limit_uplink(holder.node, 2 * MB)
+    return await scene.compare(image, image)
+
+
+async def slow_and_fast_holder(scene: Scene) -> Result:
+    """one of two holders sends 2 MB/s (slowest of 5)"""
+    await scene.start_nodes(await scene.start_registry(), 3)
+    images = [await scene.publish(30) for _ in range(5)]  # the choice of a holder is random
+    for image in images:
+        await scene.place(image, *scene.agents[1:])
+    await limit_uplink(scene.agents[1].node, 2 * MB)
+    return await scene.compare(images[0], *images)
+
+
+async def busy_node(scene: Scene) -> Result:
+    """a busy node pulls alone"""
+    await scene.start_nodes(await scene.start_registry(), 1)
+    images = await scene.publish(250), await scene.publish(250)
+    with cpu_share(scene.agents[0].process.pid, scene.options.cpu):
+        return await scene.compare(*images)
+
+
+async def busy_leader(scene: Scene) -> Result:
+    """an idle node follows a busy one"""
+    await scene.start_nodes(await scene.start_registry(), 2)
+    image, busy = await scene.publish(250), scene.agents[1]
+    async with AsyncExitStack() as stack:
+        stack.enter_context(cpu_share(busy.process.pid, scene.options.cpu))
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+
+        async def start_leader() -> None:
+            async def is_downloading() -> bool:
+                return await scene.sent_bytes() > before + MB
+
+            before = await scene.sent_bytes()
+            tasks.create_task(timed_pull(busy.node, image))
+            await until(is_downloading)
+
+        return await scene.compare(image, image, after=start_leader)
+
+
+async def healthy_peer(scene: Scene) -> Result:
+    """a healthy peer"""
+    await scene.start_nodes(await scene.start_registry(), 2)
+    image = await scene.publish(100)
+    await scene.place(image, scene.agents[1])
+    return await scene.compare(image, image)
+
+
+async def near_registry(scene: Scene) -> Result:
+    """a fast registry nearby"""
+    await scene.start_nodes(await scene.start_registry(), 2)
+    return await scene.compare_new_images(100)
+
+
+CONDITIONS = (
+    ranges_from_start,
+    cold_cache,
+    slow_connection,
+    slow_holder,
+    slow_and_fast_holder,
+    busy_node,
+    busy_leader,
+    healthy_peer,
+    near_registry,
+)
+
+
+async def main(options: argparse.Namespace) -> bool:
+    print("| condition | with the mirror | without | budget | copies | |\n|---|---|---|---|---|---|", flush=True)
+    all_ok = True
+    for condition in CONDITIONS:
+        if options.only and condition.__name__ not in options.only.split(","):
+            continue
+        async with Lab.open() as lab:
+            scene = Scene(lab, options)
+            result = await condition(scene)
+            for agent in scene.agents if options.logs else ():
+                print(agent.node.name, agent.process.log(), sep="\n", file=sys.stderr)
+        is_ok = result.mirror_s <= result.budget_s
+        all_ok &= is_ok
+        times = " | ".join(f"{seconds:.1f} s" for seconds in (result.mirror_s, result.direct_s, result.budget_s))
+        print(f"| {condition.__doc__} | {times} | {result.copies:.2f} | {'ok' if is_ok else 'OVER'} |", flush=True)
+    return all_ok
+
+
+def requested_cpu() -> float:
+    """The chart's CPU request, in cores."""
+    request = str(yaml.safe_load((ROOT / "k8s/chart/values.yaml").read_text())["resources"]["requests"]["cpu"])
+    return int(request.removesuffix("m")) / 1000 if request.endswith("m") else float(request)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", default="", help=f"some of: {', '.join(each.__name__ for each in CONDITIONS)}")
+    parser.add_argument("--cpu", type=float, default=requested_cpu(), help="a busy agent's share of a core")
+    parser.add_argument("--commit", default=CHECKOUT, help="run the agents of this commit")
+    parser.add_argument("--logs", action="store_true", help="print the agents' logs")
+    sys.exit(not asyncio.run(main(parser.parse_args())))
