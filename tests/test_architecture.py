@@ -22,7 +22,7 @@ ORDER = {
     """,
     "mirror.p2p": "coordination pieces transfers peers cluster discovery",
     "mirror.core": """
-        observability http_server http_client options content tls plain_text registry_state disk notifier ticks
+        observability http_server http_client options content tls plain_text registry_state cpu disk notifier ticks
         error_text threads oci errors
     """,
     "gossip": "retired planning simulation simulated_network node subscription network protocol wire state",
@@ -58,6 +58,7 @@ PURE = (
     "mirror/p2p/peers/health.py",
     "mirror/p2p/peers/mac.py",
     "mirror/p2p/peers/ranking.py",
+    "mirror/p2p/peers/rates.py",
     "mirror/p2p/pieces/download_policy.py",
     "mirror/p2p/pieces/upload_policy.py",
     "mirror/prefetch/copies.py",

@@ -124,6 +124,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     )
     app.routes.extend([sample_route(), Mount("/-", questions)])
     slots = UploadSlots(app, counters, settings.upload_slots, surroundings)
+    sources.pace.count_downloaders = slots.count_downloaders
     answers: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots
     answers = past_slots(answers, app)
     mac, me = sources.mac, agent.cluster.me

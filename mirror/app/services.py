@@ -57,4 +57,5 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
         listeners += create_job_listeners(agent, sources)
     if settings.page_token_file is not None:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
-    return Services(sources, listeners, tasks=[*tasks, *push.tasks], before_leaving=[*push.before_leaving])
+    tasks = [*tasks, *push.tasks, sources.pace.cpu.run]
+    return Services(sources, listeners, tasks=tasks, before_leaving=[*push.before_leaving])

@@ -30,7 +30,7 @@ from mirror.core.content.trace import What
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
 from mirror.core.errors import NotFoundError, SourceError, UnavailableError
 from mirror.core.oci import Kind
-from mirror.p2p.coordination import Unshared
+from mirror.p2p.coordination import Holders, Unshared
 from mirror.p2p.coordination.read_ahead import ReadAhead
 from mirror.p2p.transfers.single_flight import Shared
 
@@ -85,6 +85,7 @@ class Pull:
         self._peers = peers
         self._upstream = upstream
         self._herd = herd
+        self._holders = Holders(herd, peers)
         self._alone = Unshared(herd)
         self._shared = Shared(transfers, herd, self._alone)
         self._store_fallback = _StoreFallback(self._alone)
@@ -142,7 +143,7 @@ class Pull:
         elif self._is_shared(request) or hashed_on_its_way(request, request.size):
             content = resuming(self._alone, request, await self._transfer(request))
         else:
-            relayed = await self._transfers.join(request) or await FirstOf([self._peers, self._shared]).open(request)
+            relayed = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
             content = resuming(self._alone, request, relayed)
         size = content.descriptor.size
         if is_seen and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
@@ -160,7 +161,7 @@ class Pull:
     async def _transfer(self, request: Request) -> Content:
         if self._is_shared(request):
             return await self._shared.open(request)
-        holder, alone = FirstOf([self._peers, self._herd]), FirstOf([self._peers, self._alone])
+        holder, alone = FirstOf([self._holders, self._herd]), FirstOf([self._holders, self._alone])
         return await self._transfers.open(request, holder, alone, verify=False)
 
     async def _stored(self, request: Request) -> Content | None:

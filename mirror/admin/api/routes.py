@@ -110,6 +110,7 @@ def describe_node(
     alone: Callable[[], str] = str,
     not_prefetched: Callable[[], list[dict[str, str]]] = list,
     settings_state: Callable[[], dict[str, Any]] = dict,
+    cpu_shortage: Callable[[], Mapping[str, float] | None] = lambda: None,
 ) -> Callable[[], dict[str, Any]]:
     """Tells what an agent is and knows of others, without any secret. `condition` is that of the registries.
 
@@ -159,6 +160,7 @@ def describe_node(
             "slow_registries": condition.slow(),
             "dropped_messages": dict(counters.dropped),
             "conflicts": counters.conflicts,
+            "cpu_shortage": cpu_shortage(),
         }
 
     return describe

@@ -52,6 +52,7 @@ def check_agent(facts: NodeFacts) -> Iterator[Finding]:
         yield from check_switches(facts.agent["mirroring"])
         yield from check_settings(facts.agent)
         yield from check_prefetching(facts.agent)
+        yield from check_cpu(facts.agent)
     elif facts.foreign:
         yield Finding(
             "agent",
@@ -151,6 +152,18 @@ def check_store(agent: Mapping[str, Any]) -> Iterator[Finding]:
             "This node cannot share them. The directory is wrong, or containerd's `root` has moved.",
             "Set containerd_content_dir (in the chart: containerd.contentDir) to io.containerd.content.v1.content in "
             "the `root` that `containerd config dump` prints, and restart the agent.",
+        )
+
+
+def check_cpu(agent: Mapping[str, Any]) -> Iterator[Finding]:
+    """Warn if the agent was recently short of CPU (`mirror.core.cpu`)."""
+    if shortage := agent.get("cpu_shortage"):
+        yield Finding(
+            "cpu",
+            Level.WARNING,
+            f"The agent was short of CPU {shortage['age_s']} s ago: it got {100 * shortage['cores']:.0f} % of a core.",
+            "Pulls through it are slower, and it leaves some downloads to the runtime, which does not share them.",
+            "Raise the agent's CPU request, and remove its CPU limit. In the chart these are under `resources`.",
         )
 
 

@@ -51,7 +51,7 @@ wait so long is sent to the registry itself.
 
 from mirror.p2p.coordination.claims import Claims, Coordinator
 from mirror.p2p.coordination.pace import Pace
-from mirror.p2p.coordination.source import Herd, Unshared
+from mirror.p2p.coordination.source import Herd, Holders, Unshared
 from mirror.p2p.coordination.tag_lookups import SharedTags
 
-__all__ = ["Claims", "Coordinator", "Herd", "Pace", "SharedTags", "Unshared"]
+__all__ = ["Claims", "Coordinator", "Herd", "Holders", "Pace", "SharedTags", "Unshared"]

@@ -72,7 +72,7 @@ class Coordinator:
         """Answer a member's question. Raises ValueError if it is invalid."""
         question = read_question(payload)
         if isinstance(question, Look):
-            return write(Seen(self._pace.too_slow(question)))
+            return write(self._pace.answer(question))
         return write(self._leases.answer(member, question, self._clock()))
 
     def leaders(self, object_name: str) -> list[str]:
@@ -142,12 +142,17 @@ class Claims:
 
     async def look(self, member: str, look: Look) -> bool | None:
         """Whether an uploader says that it is too slow; None if it does not answer."""
+        seen = await self.ask_uploader(member, look)
+        return None if seen is None else seen.slow
+
+    async def ask_uploader(self, member: str, look: Look) -> Seen | None:
+        """Return an uploader's answer about a download, or None if it does not answer."""
         try:
             # An uploader that still sends is alive, and its answer waits in the same queues as its bytes.
             seen = await self._ask(member, look, self._timing.busy_answer_s if look.rate else self._timing.answer_s)
         except UnansweredError:
             return None
-        return seen.slow if isinstance(seen, Seen) else None
+        return seen if isinstance(seen, Seen) else None
 
     def hold(self, scope: Scope, object_name: str, offset: int) -> Lease:
         """A lease that was just granted, renewed from now on."""

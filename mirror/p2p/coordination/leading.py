@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from mirror.core.content.source import MemoryBody, ObservedBody
 from mirror.core.oci import SMALL_BYTES_MAX
 from mirror.p2p.coordination.messages import End, Small
+from mirror.p2p.peers.rates import MEASURED_BYTES_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -20,8 +21,15 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Lease
 
 
-def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: bool = True) -> Content:
-    """Tie `leases` to `content`, which starts at `offset`.
+def led(
+    content: Content,
+    leases: Sequence[Lease],
+    offset: int,
+    *,
+    hands_over: bool = True,
+    measured: Callable[[float], None] = lambda _rate: None,
+) -> Content:
+    """Tie `leases` to `content`, which starts at `offset`. `measured` gets the rate of a large body at its end.
 
     A private object is never handed over, because a coordinator serves it to any member that asks.
     """
@@ -30,7 +38,7 @@ def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: b
         content.unshared = partial(_end, leases, End.LOST)
         content.only_reader = False  # others were told to follow
         if not isinstance(body, MemoryBody) or len(body.data) != size:
-            content.body = _LedBody(body, leases, offset, size)
+            content.body = _LedBody(body, leases, offset, size, measured)
             if content.successor is not None:
                 content.successor = partial(content.body.hand_over, content.successor)
         elif hands_over and size <= SMALL_BYTES_MAX:
@@ -43,8 +51,12 @@ def led(content: Content, leases: Sequence[Lease], offset: int, *, hands_over: b
 class _LedBody(ObservedBody):
     """A body whose progress the leases report, also in the middle of a piece."""
 
-    def __init__(self, body: Body, leases: Sequence[Lease], offset: int, size: int | None) -> None:
+    def __init__(
+        self, body: Body, leases: Sequence[Lease], offset: int, size: int | None, measured: Callable[[float], None]
+    ) -> None:
         super().__init__(body)
+        self._measured = measured
+        self._began_at: float | None = asyncio.get_running_loop().time()
         self._leases = leases
         self._size = size
         self._offset = offset
@@ -61,6 +73,9 @@ class _LedBody(ObservedBody):
 
     async def aclose(self) -> None:
         """Release the source, and the leases."""
+        began_at, self._began_at = self._began_at, None
+        if began_at is not None and self.taken >= MEASURED_BYTES_MIN:
+            self._measured(self.taken / max(asyncio.get_running_loop().time() - began_at, 0.001))
         _end(self._leases, End.DONE if self._progress() == self._size else End.LOST)
         await super().aclose()
 

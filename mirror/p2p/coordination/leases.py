@@ -80,6 +80,10 @@ GRACE_S: Final = 0.5
 """How long a new coordinator waits for a leader to show up before it chooses one. Leaders renew every `RENEW_S`."""
 SECOND_GRACE_S: Final = 0.25
 """The same for a coordinator that took over. It hears of each leader `FIRST_S` after the lease was granted."""
+LIMITED_GRACE_S: Final = 0.25
+"""How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
+TRIAL_S: Final = 30.0
+"""After one member was allowed to use the registry without the lease, no other is for this long."""
 REFUSED_S: Final = 5.0
 """For how long after a refusal other nodes have to ask with a HEAD first."""
 CLOSED_S_MAX: Final = 120.0
@@ -252,6 +256,10 @@ class _Object:
     contenders: dict[str, int] = field(default_factory=dict)
     escapes: Ration = field(default_factory=lambda: Ration(1, ESCAPES_S))
     referrals: Referrals = field(default_factory=Referrals)
+    tried_by: str = ""
+    tried_at: float = float("-inf")
+    direct_at: float = float("-inf")
+    limited: set[str] = field(default_factory=set)  # two of the members with little CPU that have claimed it
 
     def lead(self, member: str, offset: int, now: float) -> None:
         """Grant the lease to a member."""
@@ -269,10 +277,26 @@ class _Object:
             lease.renew(claim.offset, now)
         return Lead()
 
-    def overtake(self, member: str, claim: Claim, now: float) -> Lead | Wait:
-        """Move the lease from a slow leader to the first follower that asks."""
-        lease = self.lease
-        if not lease or lease.leader != claim.slow or lease.done_at is not None or lease.offset >= claim.slow_below:
+    def allow_trial(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Follow | Closed:
+        """Let one member at a time sample the registry. `lease` is that of a running download."""
+        if lease is not None and lease.leader not in {claim.slow, member}:
+            return Follow(lease.leader)
+        if member != self.tried_by and now - self.tried_at < TRIAL_S:
+            return Closed(TRIAL_S, registry=False)
+        self.tried_by, self.tried_at = member, now
+        return Lead(escape=True)
+
+    def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
+        """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`)."""
+        is_followed = lease is not None and lease.leader == member and bool(lease.followers)
+        if is_followed or self.limited - {member} or now - self.direct_at < TRIAL_S:
+            return Closed(TRIAL_S, registry=False)
+        self.direct_at = now
+        return Lead(escape=True)
+
+    def overtake(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Wait:
+        """Grant the lease to the first member that leaves a slow uploader. `lease` is that of a running download."""
+        if lease is not None and (lease.leader != claim.slow or lease.offset >= claim.slow_below):
             return Wait(AGAIN_S)
         self.lead(member, claim.offset, now)
         self.deposed = None
@@ -347,9 +371,12 @@ class Leases:
         """Answer a member's question."""
         match question:
             case Claim() if question.slow:
-                return self._object(question, now).overtake(member, question, now)
+                return self._slow_claim(member, question, self._object(question, now), now)
             case Claim():
-                return self._claim(member, question, self._object(question, now), now)
+                known = self._object(question, now)
+                if question.limited and len(known.limited) < 2:
+                    known.limited.add(member)
+                return self._claim(member, question, known, now)
             case Renewal():
                 known = self._object(question, now)
                 self._renew(member, question, known, now)
@@ -358,6 +385,16 @@ class Leases:
             case Release():
                 self._release(member, question, self._object(question, now), now)
         return Noted()
+
+    def _slow_claim(self, member: str, claim: Claim, known: _Object, now: float) -> Verdict:
+        """Answer a member whose download is already running, and too slow."""
+        lease = known.lease
+        running = lease if lease is not None and lease.done_at is None and self._held(lease, now) else None
+        if not claim.trial:
+            return known.overtake(member, claim, running, now)
+        if claim.slow == member:
+            return known.allow_direct(member, running, now)
+        return known.allow_trial(member, claim, running, now)
 
     def _claim(self, member: str, claim: Claim, known: _Object, now: float) -> Verdict:  # noqa: PLR0911 - a table
         if given := known.given(claim, now):
@@ -406,6 +443,8 @@ class Leases:
         waited_s = now - known.known_since
         if self._young():
             return GRACE_S - waited_s
+        if claim.limited:
+            return LIMITED_GRACE_S - waited_s
         return SECOND_GRACE_S - max(waited_s, claim.waited_s) if claim.second else 0.0
 
     def _held(self, lease: _Lease, now: float) -> bool:

@@ -66,6 +66,9 @@ class Claim:
     its zone is too large for all nodes to ask the leader (`mirror.p2p.coordination.referrals`). `slow` names a leader
     whose lease the sender takes over, if that leader has fewer than `slow_below` bytes
     (`mirror.p2p.coordination.overtaking`).
+
+    With `trial`, the sender only asks for permission to use the registry without the lease: for a sample, or, if `slow`
+    is the sender itself, for its runtime's own download. `limited` says that it gets little CPU (`mirror.core.cpu`).
     """
 
     scope: Scope
@@ -82,6 +85,8 @@ class Claim:
     crowd: bool = False
     slow: str = ""
     slow_below: int = 0
+    trial: bool = False
+    limited: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,9 +179,17 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """The answer to `Look`."""
+    """The answer to `Look`. Agents up to 0.4.0 send only `slow`.
+
+    The uploader has `ahead` bytes beyond the position, and serves blobs to `downloaders` members. `registry_rate` is
+    the rate of its last download from the object's registry, or 0.
+    """
 
     slow: bool
+    ahead: int = 0
+    downloaders: int = 0
+    registry_rate: float = 0.0
+    short_of_cpu: bool = False
 
 
 @dataclass(frozen=True, slots=True)

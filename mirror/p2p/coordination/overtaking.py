@@ -1,12 +1,28 @@
-"""A follower overtakes a slow uploader: it continues from that node's own source, at the same offset.
+"""The rule for slow sources: leave a peer that is several times slower than an alternative, the registry included.
 
-A node with a slow link or disk passes on every byte that it has. To its follower it looks like a slow registry, and
-only a measurement tells the two apart. So a follower that could go faster downloads a sample from behind its uploader.
+A low rate alone does not show where the limit is. It may be the uploader, the registry behind it, or this node's own
+link. So a download moves only after a sample from the alternative has been `FACTOR` times as fast, at the same time and
+over the same link. It continues there at the same offset, and `mirror.p2p.peers.rates` remembers the result.
 
-| the uploader | the sample comes from | if it is `FACTOR` times as fast, the follower |
+| the uploader | the alternatives, in order | to move, this node |
 |---|---|---|
-| follows another node | that node, if it is ahead | continues there, in an extra upload slot |
-| leads | the registry | takes over the lease; the old leader then follows it (`mirror.p2p.coordination.plan`) |
+| follows another node | that node, if it is ahead | uses an extra upload slot there |
+| leads | a holder, the registry | takes over the lease; the old leader then follows it |
+| has the whole blob | another holder, the registry | takes the lease, so that other nodes follow this one |
+
+Samples cost bytes, so each needs a reason:
+
+| reason | a peer is sampled | the registry is sampled |
+|---|---|---|
+| the uploader has bytes that it has not sent yet | yes | if it was much faster before, here or at the uploader |
+| the uploader is short of CPU, and this node is not | yes | yes; from a leader, any faster sample takes the lease |
+| the download will take very long | yes | unless it was measured recently |
+
+The blob's coordinator lets one node at a time sample the registry, and refers the others to the node that has moved. A
+holder that shares its link among several downloaders is judged by their total: they will soon be holders themselves.
+
+If this agent's own CPU is the limit, the alternative is the runtime (`mirror.p2p.coordination.direct_download`).
+Pieces have their own rules (`mirror.p2p.pieces`).
 """
 
 from __future__ import annotations
@@ -15,38 +31,53 @@ import asyncio
 import logging
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import read_chunks
 from mirror.core.content.trace import RequestTrace, What
-from mirror.core.errors import RefusedError, SourceError
+from mirror.core.errors import NoSourceLeftError, SourceError
 from mirror.core.oci import ByteRange
 from mirror.p2p.cluster.keys import object_name
-from mirror.p2p.coordination.messages import Claim, Lead, Look, Scope
+from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
+from mirror.p2p.coordination.direct_download import REASON
+from mirror.p2p.coordination.messages import Claim, Closed, Follow, Lead, Look, Scope
 from mirror.p2p.peers.ranking import Search
+from mirror.p2p.peers.rates import FACTOR, MEASURED_BYTES_MIN
+from mirror.p2p.peers.source import PeerBody
 from mirror.p2p.peers.upload_slots import OVERTAKING_WAIT_S
-from mirror.p2p.transfers.single_flight import WINDOW_FROM_BYTES
-from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.content.source import Content, Request, Source, Stream
     from mirror.p2p.cluster.members import Holder, Index
+    from mirror.p2p.coordination.anonymous_token import GetToken
     from mirror.p2p.coordination.claims import Claims
+    from mirror.p2p.coordination.direct_download import DirectDownloads
+    from mirror.p2p.coordination.messages import Seen
+    from mirror.p2p.coordination.pace import Pace
 
     Open = Callable[[Request], Awaitable[Content]]
-    GetToken = Callable[[str, Challenge], Awaitable[str]]
 
-FACTOR: Final = 3.0
-"""A sample is thrown away, so it is faster than a real download. A lower factor replaces healthy leaders."""
-LEFT_S_MIN: Final = 10.0
-SMALL_LEFT_S_MIN: Final = 30.0
-"""A download that ends sooner is not worth a sample. The second applies if that exceeds its share of the blob."""
+LEFT_S_MIN: Final = 3.0
+"""A download that ends sooner stays where it is."""
+LONG_S: Final = 10.0
+SMALL_LONG_S: Final = 30.0
+"""A download with this much time left is very long. The second value applies if a sample exceeds `SAMPLE_SHARE`."""
+GUESS_BYTES_MIN: Final = 64_000_000
+"""A smaller blob is never sampled only because its uploader waits for bytes itself. That is usual in a rollout."""
+REGISTRY_BYTES_MIN: Final = 16_000_000
+"""A smaller blob is never sampled at the registry, so a sample costs an eighth of a blob at most."""
 KEPT_UP_S: Final = 3.0
-"""For so long this node's own runtime must not have been the limit."""
+"""For this long, the download must not have waited for this node's runtime."""
+PAUSE_S: Final = 1.0
+PAUSE_S_MAX: Final = 16.0
+"""The pause between two comparisons doubles from the first value to the second. It ends early if the rate halves."""
+PEER_PAUSE_S: Final = 10.0
+"""The pause between two samples from peers, which also doubles."""
+REGISTRY_SAMPLES_MAX: Final = 3
 SAMPLE_SHARE: Final = 0.01
-SAMPLE_BYTES_MIN: Final = 2_000_000
 SAMPLE_BYTES_MAX: Final = 32_000_000
 SAMPLE_S_MAX: Final = 2.0
 """A sample ends as soon as it is too slow, but the bytes that are in buffers by then are wasted too."""
@@ -55,9 +86,8 @@ AHEAD_S: Final = 4.0
 PEER_S: Final = 1.0
 REGISTRY_S: Final = 3.0
 """How long the first bytes of a sample may take."""
-PEER_PAUSE_S: Final = 10.0
-REGISTRY_SAMPLES_MAX: Final = 3
-"""A source is sampled again when the rate has halved. A peer is also sampled after a pause, which doubles."""
+RECOVERED_FACTOR: Final = 2.0
+"""If the uploader becomes this much faster during a sample, it had only a bad moment."""
 FETCHED_TWICE_SHARE_MAX: Final = 0.15
 """A leader that is further ahead keeps its lease, because the registry would send those bytes again."""
 
@@ -66,125 +96,272 @@ log = logging.getLogger("mirror.herd")
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """What a follower needs to overtake. See `mirror.p2p.coordination.source.Herd`, whose `open` is `open_planned`."""
+    """What a download needs to change its source. `open_planned` is `mirror.p2p.coordination.source.Herd.open`.
+
+    `waited_at` and `replace_relay` are methods of the transfers. `received_bytes` is the total from all peers.
+    """
 
     open_from: Callable[[Sequence[Holder], Request, Search], Awaitable[Content]]
     open_planned: Open
     upstream: Source
     index: Index
     claims: Claims
+    pace: Pace
+    direct: DirectDownloads
     waited_at: Callable[[Request], float]
     rate_limit_s: Callable[[Request], float]
     get_token: GetToken | None
+    received_bytes: Callable[[], int] = int
+    replace_relay: Callable[[Request], Awaitable[bool]] | None = None
+
+
+@dataclass(slots=True)
+class _Comparison:
+    """A download at the time `at`. `rate` is its own, and `node_rate` that of all downloads from peers together."""
+
+    content: Content
+    stream: Stream
+    position: int
+    rate: float
+    node_rate: float
+    came: int
+    at: float
+    seen: Seen
+
+    @property
+    def uploader_rate(self) -> float:
+        """An estimate of what the uploader would send to this node alone."""
+        return self.rate * max(1, self.seen.downloaders)
+
+    def has_recovered(self) -> bool:
+        """Whether the download has become much faster since."""
+        return self.stream.came - self.came > RECOVERED_FACTOR * self.rate * max(_now() - self.at, PAUSE_S / 2)
 
 
 class Overtaking:
-    """Watches the download of one request. Samples run within `ask_uploader`, so they end with the download."""
+    """Applies the rule to one request. Samples run within `compare`, so they end with the download."""
 
     def __init__(self, request: Request, routes: Routes) -> None:
+        self._is_shared = True
         self._request = request
         self._routes = routes
-        self._name = object_name(request.repository.registry, request.digest)
+        self._registry = request.repository.registry
+        self._name = object_name(self._registry, request.digest)
+        self._rates = routes.pace.health.rates
         self._content: Content | None = None
         self._size = 0
-        self._last_rate = self._sampled_rate = float("inf")
-        self._samples = 0
-        self._again_at = float("inf")
+        self._received = (0, -inf)  # the total from all peers, and when it was read
+        self._compared_rate, self._compare_at, self._pause_s = inf, -inf, PAUSE_S
+        self._peers_at, self._peer_pause_s = -inf, PEER_PAUSE_S
+        self._registry_samples = 0
         self._faster: Open | None = None
+        self._is_left_to_runtime = False
 
     def watch(self, content: Content) -> Content:
-        """Watch a response if it is a large blob that a peer is still downloading. Pieces have their own rules."""
-        self._size = content.descriptor.size or 0
-        self._content, self._last_rate, self._sampled_rate = None, float("inf"), float("inf")
-        if content.source == "peer_in_flight" and self._size >= WINDOW_FROM_BYTES and self._request.gaps is None:
-            self._content, content.successor = replace(content), self._successor
+        """Watch a response if it streams the rest of a blob from a peer."""
+        self._content, self._size = None, content.descriptor.size or 0
+        is_rest = bool(content.positions) and content.positions is not None and content.positions.stop == self._size
+        may_become_pieces = self._request.gaps is not None and content.source != "peer"
+        if content.stream is None or not is_rest or may_become_pieces:
+            return content
+        self._content = replace(content)
+        self._received, self._compared_rate = (0, -inf), inf
+        content.successor = self._successor
+        if isinstance(content.stream, PeerBody):
+            content.stream.report_rates(self.compare)
         return content
 
+    def unshare(self) -> None:
+        """Record that other nodes cannot follow this download, so its next source must not keep a lease."""
+        self._is_shared = False
+
     async def ask_uploader(self, name: str, position: int, rate: float, pace: float) -> bool | None:
-        """Whether the uploader says that it is too slow (`mirror.p2p.peers.download`). Overtakes it if that
-        is faster.
-        """
-        says_slow = await self._routes.claims.look(name, Look(self._name, position, rate, pace))
-        content, best, self._last_rate = self._content, max(rate, self._last_rate), rate  # bytes come in bursts
-        if content and content.stream and says_slow is not None and self._is_due(position, best):
+        """Return whether the uploader says that it is too slow. See `mirror.p2p.peers.download`."""
+        return await self._routes.claims.look(name, Look(self._name, position, rate, pace))
+
+    async def compare(self, position: int, rate: float, waits_for_peer: bool) -> None:
+        """Take the download's steady rate, and end the download if another source is much faster."""
+        content, routes, now = self._content, self._routes, _now()
+        if content is None or content.stream is None or rate * LEFT_S_MIN >= self._size - position:
+            return
+        node_rate = self._measure_node_rate(now)
+        is_due = now >= self._compare_at or rate < self._compared_rate / 2
+        is_short = routes.pace.cpu.is_short
+        if not (is_due and (is_short or (waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S))):
+            return
+        self._compared_rate, self._compare_at = rate, now + self._pause_s
+        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+        came = content.stream.came
+        if seen := await routes.claims.ask_uploader(content.holder, Look(self._name, position, rate, 0.0)):
+            download = _Comparison(content, content.stream, position, rate, node_rate, came, now, seen)
             with suppress(SourceError, OSError):  # a timeout is an OSError too
-                self._faster = await self._find_faster(content, position, best)
-            if self._faster is not None:
-                log.info("%s sends %s at only %.1f MB/s; overtaking it", name, self._request.digest, best / 1e6)
-                self._request.trace.note(What.STALLED, "peer", name)
-                content.stream.leave()
-                return False
-        return says_slow
+                await (self._try_runtime(download) if is_short else self._try_alternatives(download))
 
-    def _is_due(self, position: int, rate: float) -> bool:
-        now = asyncio.get_running_loop().time()
-        keeps_up = now - self._routes.waited_at(self._request) >= KEPT_UP_S
-        left_s_min = LEFT_S_MIN if self._size * SAMPLE_SHARE >= SAMPLE_BYTES_MIN else SMALL_LEFT_S_MIN
-        is_long = 0 < rate * left_s_min < self._size - position
-        return keeps_up and is_long and (rate < self._sampled_rate / 2 or now >= self._again_at)
+    def _measure_node_rate(self, now: float) -> float:
+        """Return the rate from all peers since the last call, or 0 at the first call."""
+        before, before_at = self._received
+        self._received = self._routes.received_bytes(), now
+        return (self._received[0] - before) / (now - before_at) if now > before_at else 0.0
 
-    async def _find_faster(self, content: Content, position: int, rate: float) -> Open | None:
-        index = self._routes.index
-        self._sampled_rate, self._again_at = rate, float("inf")
-        self._samples += 1
-        behind = [*filter(None, map(index.member, content.lineage[1:2]))] or index.holders(self._request.digest)
-        if behind:
-            self._again_at = asyncio.get_running_loop().time() + PEER_PAUSE_S * 2 ** (self._samples - 1)
-            return await self._try_peers(behind, content.holder, position, rate)
-        may_ask = self._samples <= REGISTRY_SAMPLES_MAX and self._routes.rate_limit_s(self._request) <= 0
-        return await self._try_registry(content.holder, position, rate) if may_ask else None
+    async def _try_alternatives(self, download: _Comparison) -> None:
+        routes, content, seen = self._routes, download.content, download.seen
+        holders, left = routes.index.holders(self._request.digest), self._size - download.position
+        has_all = content.source == "peer" or seen.ahead >= left or content.holder in _names(holders)
+        holds_back = has_all or routes.pace.health.holds_back(seen.ahead, download.rate)
+        lacks_cpu = seen.short_of_cpu and not routes.pace.cpu.is_limited
+        long_s = LONG_S if self._size * SAMPLE_SHARE >= MEASURED_BYTES_MIN else SMALL_LONG_S
+        is_long = download.rate * long_s < left and (holds_back or self._size >= GUESS_BYTES_MIN)
+        if not (holds_back or lacks_cpu or is_long):
+            return
+        if not has_all and (behind := [*filter(None, map(routes.index.member, content.lineage[1:2]))]):
+            await self._try_peers(behind, download)
+            return
+        was_faster = self._was_registry_faster(download)
+        has_reason = lacks_cpu or (holds_back and was_faster) or (is_long and self._may_guess(download))
+        zones = routes.claims.roster().me.zone, content.zone  # bytes from other zones may cost money
+        if await self._try_peers([each for each in holders if has_reason or each.zone in zones], download):
+            return
+        is_near = has_all or seen.ahead < self._size * FETCHED_TWICE_SHARE_MAX
+        if has_reason and is_near and self._may_sample_registry():
+            await self._try_registry(download, has_all=has_all, factor=1.0 if lacks_cpu and not has_all else FACTOR)
 
-    async def _try_peers(self, peers: Sequence[Holder], slow: str, position: int, rate: float) -> Open | None:
+    def _was_registry_faster(self, download: _Comparison) -> bool:
+        """This node's own recent measurement takes precedence over older ones and over the uploader's."""
+        rate = self._rates.recent_registry_rate(self._registry, _now())
+        if rate is None:
+            rate = max(self._rates.last_registry_rate(self._registry), download.seen.registry_rate)
+        return rate >= FACTOR * max(download.uploader_rate, download.node_rate)
+
+    def _may_guess(self, download: _Comparison) -> bool:
+        return self._rates.recent_registry_rate(self._registry, _now()) is None or self._was_registry_faster(download)
+
+    def _may_sample_registry(self) -> bool:
+        is_allowed = self._registry_samples < REGISTRY_SAMPLES_MAX and self._routes.rate_limit_s(self._request) <= 0
+        return is_allowed and self._size >= REGISTRY_BYTES_MIN
+
+    async def _try_peers(self, peers: Sequence[Holder], download: _Comparison) -> bool:
+        """Sample one of these peers, and move there if it is much faster. Returns whether the download has moved."""
+        slow = download.content.holder
         peers = [peer for peer in peers if peer.target.name != slow]
+        if not peers or _now() < self._peers_at:
+            return False
+        self._peers_at, self._peer_pause_s = _now() + self._peer_pause_s, 2 * self._peer_pause_s
 
         async def open_there(request: Request) -> Content:
             search = Search(None, OVERTAKING_WAIT_S, ask_uploader=self.ask_uploader)
             return await self._routes.open_from(peers, request.without([slow]), search)
 
+        async def sample_there(request: Request) -> Content:
+            nonlocal peers
+            sample = await open_there(request)
+            peers = [peer for peer in peers if peer.target.name == sample.holder] or peers
+            return sample
+
         async def continue_there(request: Request) -> Content:
             return self.watch(await open_there(request))
 
-        await self._sample(open_there, position + int(rate * AHEAD_S), rate, PEER_S)
-        return continue_there
+        ahead = min(int(download.rate * AHEAD_S), (self._size - download.position) // 2)
+        try:
+            await self._sample(sample_there, download.position + ahead, FACTOR * download.rate, PEER_S)
+        except (SourceError, OSError):
+            return False
+        if not download.has_recovered():
+            self._record_slow(download, "another node")
+            self._leave(download, continue_there)
+        return True
 
-    async def _try_registry(self, leader: str, position: int, rate: float) -> Open | None:
-        await self._sample(self._open_registry, position, rate, REGISTRY_S)
-        claims, limit = self._routes.claims, position + int(self._size * FETCHED_TWICE_SHARE_MAX)
-        claim = Claim(Scope.CLUSTER, self._name, position, known=True, slow=leader, slow_below=limit)
-        if await claims.claim(claim) != Lead():
-            return None
+    async def _try_registry(self, download: _Comparison, *, has_all: bool, factor: float) -> None:
+        """Sample the registry if the coordinator allows it, and take the lease if the registry is much faster."""
+        routes, claims = self._routes, self._routes.claims
+        claim = Claim(Scope.CLUSTER, self._name, download.position, known=True, slow=download.content.holder)
+        match await claims.claim(replace(claim, trial=True)):  # a coordinator of 0.4.0 answers `Wait`, and has no limit
+            case Follow(leader):
+                await self._try_peers([*filter(None, [routes.index.member(leader)])], download)
+                return
+            case Closed():
+                return
+        if not await self._is_registry_faster(download, factor) or download.has_recovered():
+            return
+        claim = replace(claim, slow_below=download.position + int(self._size * FETCHED_TWICE_SHARE_MAX))
+        if await claims.claim(claim) != Lead() and not has_all:
+            return
         if claims.roster().zoned:
             await claims.claim(replace(claim, scope=Scope.ZONE, slow_below=self._size))
-        return self._routes.open_planned
+        self._record_slow(download, "the registry")
+        if routes.replace_relay is None or not await routes.replace_relay(self._request):
+            self._leave(download, routes.open_planned)
 
-    async def _open_registry(self, request: Request) -> Content:
-        """A runtime that got everything from peers has no token, and most registries want one for public images too."""
-        routes = self._routes
+    async def _try_runtime(self, download: _Comparison) -> None:
+        """Leave the rest to the runtime, if the registry was much faster before and serves the blob right now."""
+        routes, left_s = self._routes, (self._size - download.position) / download.rate
+        is_possible = routes.direct.is_possible(self._request, left_s) and self._may_sample_registry()
+        if not (is_possible and self._was_registry_faster(download)):
+            return
+        self._registry_samples += 1
+        probe = replace(self._request, range=ByteRange(0, 0), gaps=None, missed=set(), trace=RequestTrace())
+        async with asyncio.timeout(REGISTRY_S):
+            response = await WithAnonymousToken(routes.upstream, routes.get_token).open(probe)
+        await response.body.aclose()
+        if response.origin == "upstream" and await routes.direct.start(self._request):
+            self._is_left_to_runtime = True
+            download.stream.leave()
+
+    async def _is_registry_faster(self, download: _Comparison, factor: float) -> bool:
+        """Sample the registry, and remember its rate. A failed sample counts as no faster than the uploader."""
+        self._registry_samples += 1
+        registry, rate = WithAnonymousToken(self._routes.upstream, self._routes.get_token), download.uploader_rate
         try:
-            return await routes.upstream.open(request)
-        except RefusedError as refusal:
-            if routes.get_token is None or (challenge := Challenge.find(refusal.headers)) is None:
-                raise
-        authorization = f"Bearer {await routes.get_token(request.repository.registry, challenge)}"
-        self._request = replace(self._request, authorization=authorization)
-        return await routes.upstream.open(replace(request, authorization=authorization))
+            sampled = await self._sample(registry.open, download.position, factor * rate, REGISTRY_S)
+        except (SourceError, OSError):
+            self._rates.record_registry(self._registry, rate, _now())
+            return False
+        self._rates.record_registry(self._registry, sampled, _now())
+        self._request = replace(self._request, authorization=registry.authorization or self._request.authorization)
+        return True
 
-    async def _sample(self, open_part: Open, start: int, rate: float, first_bytes_s: float) -> None:
-        """Raises `TimeoutError` unless the source sends `FACTOR` times the `rate`, and otherwise as it does."""
-        length = max(SAMPLE_BYTES_MIN, min(self._size * SAMPLE_SHARE, SAMPLE_BYTES_MAX))
-        length = min(length, FACTOR * rate * SAMPLE_S_MAX)
-        part = ByteRange(start, start + int(length))
+    async def _sample(self, open_part: Open, start: int, rate_min: float, first_bytes_s: float) -> float:
+        """Return the source's rate. Raises `TimeoutError` if it is below `rate_min`, and the source's own errors."""
+        share = max(MEASURED_BYTES_MIN, min(self._size * SAMPLE_SHARE, SAMPLE_BYTES_MAX))
+        length = max(1, int(min(share, rate_min * SAMPLE_S_MAX, self._size - start)))
+        part = ByteRange(start, start + length - 1)
         async with asyncio.timeout(first_bytes_s):
-            sample = await open_part(replace(self._request, range=part, missed=set(), trace=RequestTrace()))
-        chunks = read_chunks(sample.body)
-        async with aclosing(sample.body), aclosing(chunks), asyncio.timeout(length / (FACTOR * rate)):
+            sample = await open_part(replace(self._request, range=part, gaps=None, missed=set(), trace=RequestTrace()))
+        chunks, began = read_chunks(sample.body), _now()
+        async with aclosing(sample.body), aclosing(chunks), asyncio.timeout(length / rate_min):
             async for _ in chunks:
                 pass
+        return max(rate_min, length / max(_now() - began, 0.001))
+
+    def _record_slow(self, download: _Comparison, alternative: str) -> None:
+        name, digest, rate = download.content.holder, self._request.digest, download.rate
+        log.info("%s sends %s at only %.1f MB/s; overtaking it through %s", name, digest, rate / 1e6, alternative)
+        self._request.trace.note(What.STALLED, "peer", name)
+        self._rates.record_slow_peer(name, download.uploader_rate, _now())
+
+    def _leave(self, download: _Comparison, faster: Open) -> None:
+        self._faster = faster
+        download.stream.leave()
 
     async def _successor(self, position: int) -> Content | None:
         """See `Content.successor`. If the faster source fails now, the resume loop finds another one."""
+        if self._is_left_to_runtime:
+            raise NoSourceLeftError(REASON)
         faster, self._faster = self._faster, None
-        if faster is not None:
-            with suppress(SourceError, OSError):
-                return await faster(replace(self._request, range=ByteRange.starting_at(position), size=self._size))
-        return None
+        if faster is None:
+            other = self._content and self._content.successor
+            return await other(position) if other else None
+        rest = None
+        with suppress(SourceError, OSError):
+            part = ByteRange.starting_at(position)
+            rest = await faster(replace(self._request, range=part, size=self._size, gaps=None))
+        if rest is not None and not self._is_shared:
+            rest.unshared()
+        return rest
+
+
+def _names(holders: Sequence[Holder]) -> list[str]:
+    return [holder.target.name for holder in holders]
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from mirror.core.cpu import CpuWatch
+from mirror.p2p.coordination.messages import Seen
 from mirror.p2p.peers.health import Health
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.p2p.coordination.messages import Look
+
+AHEAD_BYTES_MAX: Final = 2**62
+"""Stands for a complete blob in a message."""
 
 
 class Pace:
@@ -20,21 +25,30 @@ class Pace:
     ) -> None:
         self._ahead = ahead
         self._clock = clock
-        self._health = health or Health()
+        self.health = health or Health()
+        self.cpu = CpuWatch()
+        self.count_downloaders: Callable[[], int] = int
+        """The peer listener sets this when it is created."""
 
     @property
     def bytes_s(self) -> float:
         """See `Health.pace`."""
-        return self._health.pace
+        return self.health.pace
 
     def note(self, rate: float) -> None:
         """See `Health.measured`."""
-        self._health.measured(rate)
+        self.health.measured(rate)
 
     def is_slow(self) -> bool:
-        """Whether a downloader recently left this node as too slow."""
-        return self._health.is_slow_itself(self._clock())
+        """Whether downloaders should try other nodes first: one recently left this node, or it is short of CPU."""
+        return self.health.is_slow_itself(self._clock()) or self.cpu.is_short
+
+    def answer(self, look: Look) -> Seen:
+        """Answer a downloader's question."""
+        ahead = int(max(0, min(self._ahead(look.object, look.position), AHEAD_BYTES_MAX)))
+        registry_rate = self.health.rates.last_registry_rate(look.object.partition(" ")[0])
+        return Seen(self.too_slow(look), ahead, self.count_downloaders(), registry_rate, self.cpu.is_short)
 
     def too_slow(self, look: Look) -> bool:
         """Whether the downloader that asks should leave this node."""
-        return self._health.too_slow(self._ahead(look.object, look.position), look.rate, look.pace, self._clock())
+        return self.health.too_slow(self._ahead(look.object, look.position), look.rate, look.pace, self._clock())

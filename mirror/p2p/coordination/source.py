@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, assert_never
@@ -12,32 +14,39 @@ from typing import TYPE_CHECKING, Final, Protocol, assert_never
 from mirror.compat import released
 from mirror.core.content.source import Content, FirstOf, part_in_memory
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.errors import NoSourceLeftError, NotFoundError, SourceError, UnavailableError
 from mirror.core.oci import SMALL_BYTES_MAX, ByteRange, Descriptor, Kind
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.cluster.members import Index
-from mirror.p2p.coordination import plan
+from mirror.p2p.coordination import direct_download, plan
+from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
+from mirror.p2p.coordination.direct_download import DirectDownloads
 from mirror.p2p.coordination.leading import led
 from mirror.p2p.coordination.messages import End, Release, Scope
-from mirror.p2p.coordination.overtaking import Overtaking, Routes
+from mirror.p2p.coordination.overtaking import REGISTRY_BYTES_MIN, Overtaking, Routes
+from mirror.p2p.coordination.pace import Pace
 from mirror.p2p.coordination.plan import Plan, State, Timing
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.transfers.single_flight import WINDOW_FROM_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
     from mirror.core.content.gaps import Gaps
     from mirror.core.content.source import Request, Source
+    from mirror.core.cpu import CpuWatch
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.coordination.anonymous_token import GetToken
     from mirror.p2p.coordination.claims import Claims, Lease
-    from mirror.p2p.coordination.overtaking import GetToken
-    from mirror.p2p.coordination.pace import Pace
     from mirror.p2p.peers.download import AskUploader
 
 PROGRESS_S: Final = 0.1
 """How often the plan hears of bytes that come from the registry."""
+CPU_CHECK_S: Final = 1.0
+"""How often a leader that is short of CPU considers leaving the download to its runtime."""
+AVOIDING_S: Final = 5.0
+"""How long a request looks for another source before it uses a holder that is known to be slow."""
 
 
 class Givers(Protocol):
@@ -60,8 +69,8 @@ class Herd:
     """The source of every transfer; see the package's docstring.
 
     `hands_over` says whether coordinators may hand the small objects of a registry to any member, and `out_of_reach`
-    whether a member cannot serve this node (`mirror.p2p.peers.probes`). To overtake a slow uploader, the herd needs
-    `waited_at` of the transfers, and `get_token` for an anonymous token.
+    whether a member cannot serve this node (`mirror.p2p.peers.probes`). The other arguments are for leaving a slow
+    uploader; see `Routes`.
     """
 
     def __init__(
@@ -77,7 +86,12 @@ class Herd:
         timing: Timing = plan.TIMING,
         waited_at: Callable[[Request], float] = lambda _: float("inf"),
         get_token: GetToken | None = None,
+        received_bytes: Callable[[], int] = int,
+        replace_relay: Callable[[Request], Awaitable[bool]] | None = None,
     ) -> None:
+        self._pace = pace or Pace(lambda _object, _position: 0.0, time.monotonic)
+        self._rates = self._pace.health.rates
+        self._direct = DirectDownloads(claims)
         self._peers = peers
         self._upstream = upstream
         self._index = index
@@ -89,7 +103,18 @@ class Herd:
         self._rng = random.Random()  # noqa: S311 - spreads load
         self._alone = FirstOf([peers, upstream])
         self._routes = Routes(
-            peers.open_from, self.open, upstream, index, claims, waited_at, self._rate_limits.left_s, get_token
+            peers.open_from,
+            self.open,
+            upstream,
+            index,
+            claims,
+            self._pace,
+            self._direct,
+            waited_at,
+            self._rate_limits.left_s,
+            get_token,
+            received_bytes,
+            replace_relay,
         )
 
     def is_crowded(self, request: Request) -> bool:
@@ -112,10 +137,39 @@ class Herd:
         """Describe an object. This costs the registry little, so it needs no lease."""
         return await self._alone.resolve(request)
 
-    async def open(self, request: Request, *, overtakes: bool = True) -> Content:
-        """Open the object or its rest. Any other range bypasses the herd. See `Overtaking` for `overtakes`."""
+    async def open(self, request: Request) -> Content:
+        """Open the object or its rest. Any other range needs no lease, and comes from a holder or the registry."""
+        self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
             return await self._alone.open(request)
+        if slow := self._slow_holders(request):
+            with suppress(SourceError, TimeoutError):
+                async with asyncio.timeout(AVOIDING_S):
+                    return await self._open(request, WithAnonymousToken(self._upstream, self._routes.get_token), slow)
+            self._rates.record_registry(request.repository.registry, 0.0, _now())
+        return await self._open(request, self._upstream)
+
+    async def open_at_holder(self, holders: Source, request: Request) -> Content:
+        """Open the object at one of the `holders`, without a coordinator, and leave that holder if it is slow.
+
+        Raises `NotFoundError` if the registry is known to be much faster than all of them.
+        """
+        self._direct.check(request)
+        if (slow := self._slow_holders(request)) and len(slow) == len(self._index.holders(request.digest)):
+            raise NotFoundError(f"all holders of {request.digest} are slow")
+        overtaking = Overtaking(request, self._routes)
+        overtaking.unshare()
+        return overtaking.watch(await holders.open(request))
+
+    def _slow_holders(self, request: Request) -> set[str]:
+        """The holders that were recently left for being slow, if the registry is much faster and may be asked."""
+        registry, size, now = request.repository.registry, request.size or 0, _now()
+        if not self._rates.has_slow_peers(now) or self._rate_limits.left_s(request) > 0:
+            return set()
+        names = (holder.target.name for holder in self._index.holders(request.digest))
+        return {name for name in names if self._rates.prefers_registry(registry, name, size, now)}
+
+    async def _open(self, request: Request, upstream: Source, avoided: Collection[str] = ()) -> Content:
         offset, registry = request.range.first if request.range else 0, request.repository.registry
         wanted = plan.Wanted(
             object_name(registry, request.digest),
@@ -130,7 +184,7 @@ class Herd:
         )
         view = plan.View(
             self._claims.roster,
-            partial(self._index.holders, request.digest),
+            lambda: [each for each in self._index.holders(request.digest) if each.target.name not in avoided],
             self._index.member,
             self._claims.closed_s,
             self._out_of_reach,
@@ -146,21 +200,52 @@ class Herd:
             view.have,
             request,
             peers=self._peers,
-            upstream=self._upstream,
+            upstream=upstream,
             claims=self._claims,
             rate_limits=self._rate_limits,
             ask_uploader=overtaking.ask_uploader,
+            cpu=self._pace.cpu,
+            direct=self._direct,
         )
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
         if steps.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
             # A stream's rival may lack the offset at which this node took over. For a large blob it is worth a try.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
-            content.successor = partial(driver.successor, content.positions.stop, follows_rival)
-        elif overtakes:
+            content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
+        else:
             overtaking.watch(content)
         start = content.positions.start if content.positions else offset
-        return led(content, list(driver.leases.values()), start, hands_over=wanted.is_public)
+
+        is_from_registry = content.origin == "upstream"  # a closure over `content` would be a reference cycle
+
+        def measured(rate: float) -> None:
+            if is_from_registry and not self._pace.cpu.is_limited:
+                self._rates.record_registry(registry, rate, _now())
+
+        def unshared(release: Callable[[], None]) -> None:
+            overtaking.unshare()
+            release()
+
+        led(content, list(driver.leases.values()), start, hands_over=wanted.is_public, measured=measured)
+        content.unshared = partial(unshared, content.unshared)
+        return content
+
+
+class Holders:
+    """Wraps the peers, and applies the herd's rule for slow sources to them; see `Herd.open_at_holder`."""
+
+    def __init__(self, herd: Herd, peers: Source) -> None:
+        self._herd = herd
+        self._peers = peers
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Ask a holder to describe the object."""
+        return await self._peers.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open the object at a holder."""
+        return await self._herd.open_at_holder(self._peers, request)
 
 
 class Unshared:
@@ -175,7 +260,7 @@ class Unshared:
 
     async def open(self, request: Request) -> Content:
         """As the herd does, but release the leases at once, so that another node can lead."""
-        content = await self._herd.open(request, overtakes=False)
+        content = await self._herd.open(request)
         content.unshared()
         return content
 
@@ -195,7 +280,12 @@ class _Driver:
         claims: Claims,
         rate_limits: _RateLimits,
         ask_uploader: AskUploader,
+        cpu: CpuWatch,
+        direct: DirectDownloads,
     ) -> None:
+        self._cpu = cpu
+        self._direct = direct
+        self._checked: tuple[float, int] | None = None  # the time and the position of the last CPU check
         self._ask_uploader = ask_uploader
         self.leases: dict[Scope, Lease] = {}
         self._plan = steps
@@ -232,8 +322,18 @@ class _Driver:
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
         self._progress_at, self._rest = now + PROGRESS_S, range(position, stop)
+        await self._check_cpu(position, stop, now)
         lease = self.leases.get(Scope.CLUSTER)
         return await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
+
+    async def _check_cpu(self, position: int, stop: int, now: float) -> None:
+        """Raise `NoSourceLeftError` if the runtime is to download the rest itself."""
+        checked_at, before = self._checked = self._checked or (now, position)
+        if now - checked_at >= CPU_CHECK_S and self._cpu.is_short and position > before:
+            self._checked = now, position
+            left_s = (stop - position) * (now - checked_at) / (position - before)
+            if self._direct.is_possible(self._request, left_s) and await self._direct.start(self._request):
+                raise NoSourceLeftError(direct_download.REASON)
 
     async def _carry_out(self, action: plan.Action) -> plan.Event | None:
         request = self._request
@@ -294,9 +394,11 @@ class _Driver:
         # A second copy of a large blob costs more than waiting for a late coordinator. So does one for all of a crowd.
         is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
         patient = self._plan.state is State.CLAIMING and is_costly
+        is_limited = self._cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
         try:
             async with asyncio.timeout(ask.timeout_s):
-                return await self._claims.claim(ask.claim, patient=patient)
+                claim = replace(ask.claim, limited=True) if is_limited else ask.claim
+                return await self._claims.claim(claim, patient=patient)
         except TimeoutError:
             return plan.TimedOut()
 
@@ -314,6 +416,18 @@ class _Driver:
         opened, self._opened = self._opened, None
         if opened is not None:
             await opened.body.aclose()
+
+
+async def _switch(
+    driver: _Driver, overtaking: Overtaking, stop: int, follows_rival: bool, position: int
+) -> Content | None:
+    """The `Content.successor` of a download from the registry. The peer that replaces it is watched like any other."""
+    rest = await driver.successor(stop, follows_rival, position)
+    return rest and overtaking.watch(rest)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _gets_pieces(gaps: Gaps, had: int) -> bool:

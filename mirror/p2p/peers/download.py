@@ -5,12 +5,17 @@ to.
 |---|---|---|
 | it starts with a trickle, or stalls | when the peer has the whole blob | the peer fails a probe |
 | its rate, while the reader keeps up | when another source could continue | it is too low several times in a row |
+
+The watcher also reports steady rates to `mirror.p2p.coordination.overtaking`, which compares them with other sources.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+import socket
+from collections import deque
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.chunks import SocketPiece
 from mirror.core.content.throughput import unread_on
@@ -18,7 +23,8 @@ from mirror.core.errors import TooSlowError
 from mirror.p2p.peers.health import Download
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
+    from typing import Any
 
     from mirror.core.content.chunks import Piece
     from mirror.p2p.peers.client import PeerResponse
@@ -28,6 +34,11 @@ if TYPE_CHECKING:
     """Takes a peer's name, the position, the rate and `Health.pace`. Returns whether the peer says it is too slow."""
     Doubt = Callable[[Probe, Callable[[str], None]], None]
     """Probes the peer, and calls back with the reason if it is down."""
+    Compare = Callable[[int, float, bool], Coroutine[Any, Any, None]]
+    """Takes the position, a steady rate, and whether this node was waiting for the peer all the time."""
+
+FULL_SHARE: Final = 0.25
+"""A receive buffer that has this share of its size unread counts as full. The kernel's own overhead uses up to half."""
 
 
 class DownloadWatch:
@@ -40,6 +51,10 @@ class DownloadWatch:
         self.error: TooSlowError | None = None
         self.positions = range(0)
         self.ask_uploader: AskUploader | None = None
+        self.compare: Compare | None = None
+        self._comparing: asyncio.Task[None] | None = None
+        self._checks: deque[tuple[float, int]] = deque(maxlen=3)  # the time, and how many bytes had arrived
+        self._waiting_checks = 0  # how many checks in a row found this node waiting for the peer
         self._download = Download(name)
         self._answer = answer
         self._health = health
@@ -56,10 +71,10 @@ class DownloadWatch:
 
     def close(self) -> None:
         """Stop watching."""
-        for running in (self._timer, self._judging):
+        for running in (self._timer, self._judging, self._comparing):
             if running is not None:
                 running.cancel()
-        self._timer = self._judging = self._piece = None
+        self._timer = self._judging = self._comparing = self._piece = self.compare = None
 
     def _check(self) -> None:
         if self._answer.over:
@@ -69,12 +84,37 @@ class DownloadWatch:
         before, came = download.came, self._answer.came
         if (probe := health.progressed(download, came, now)) and self._doubt:
             self._doubt(probe, self._cut)
-        if self._piece is None or came >= len(self.positions) or (self._judging and not self._judging.done()):
+        if self._piece is None or came >= len(self.positions):
             return
         piece = self._piece()
         is_slow = came - unread_on(piece.socket) < before if isinstance(piece, SocketPiece) else bool(piece)
+        if self.compare is not None:
+            self._report(self.compare, came, waits_for_peer=not (is_slow or self._is_full(piece)))
+        if self._judging and not self._judging.done():
+            return
         if (rate := health.rate(download, now, reader_is_slow=is_slow, can_ask=bool(self.ask_uploader))) is not None:
             self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
+
+    def _is_full(self, piece: Piece) -> bool:
+        """Whether bytes pile up on this node. Then the limit is its runtime, its disk or its CPU, and not the peer."""
+        if not isinstance(piece, SocketPiece):
+            return self._answer.unread > 0
+        try:
+            return self._answer.unread >= FULL_SHARE * piece.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+        except OSError:
+            return True
+
+    def _report(self, compare: Compare, came: int, *, waits_for_peer: bool) -> None:
+        """Report the rate if it was steady between the last three checks."""
+        now, checks = self._loop.time(), self._checks
+        self._waiting_checks = self._waiting_checks + 1 if waits_for_peer and not self._health.is_lagging(now) else 0
+        checks.append((now, came))
+        if len(checks) < 3 or (self._comparing and not self._comparing.done()):
+            return
+        low, high = sorted((after - before) / (end - start) for (start, before), (end, after) in pairwise(checks))
+        if high < self._health.timing.steady_factor * low:
+            position, has_waited = self.positions.start + came, self._waiting_checks >= len(checks)
+            self._comparing = asyncio.create_task(compare(position, (low + high) / 2, has_waited))
 
     async def _judge(self, rate: float, position: int) -> None:
         says_slow, pace = None, self._health.pace

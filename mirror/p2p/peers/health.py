@@ -25,6 +25,8 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final
 
+from mirror.p2p.peers.rates import Rates
+
 NEVER: Final = float("-inf")
 FAILURES_IN_A_ROW: Final = 3
 """When so many peers went down and none has answered since, the cause is probably not theirs."""
@@ -107,6 +109,8 @@ class Timing:
     """The lowest rate if there is none to compare with. Raising it leaves more peers that are only busy."""
     buffered_bytes: int = 1_000_000
     """An uploader may be so far ahead without holding anything back: the bytes are in buffers on the way."""
+    steady_factor: float = 3.0
+    """A rate is compared with other sources only if two checks in a row differ by less than this factor."""
     fair_s: float = 5.0
     """An uploader that sent another node enough so recently is not slow itself: the downloader that complains has a bad
     path or a full link. Each downloader asks twice in that time."""
@@ -174,6 +178,7 @@ class Health:
 
     def __init__(self, timing: Timing = TIMING) -> None:
         self.timing = timing
+        self.rates = Rates()
         self._lags: deque[tuple[float, float]] = deque()  # when, and how many seconds
         self._down: dict[str, _Down] = {}
         self._silent_since: dict[str, float] = {}
@@ -189,7 +194,8 @@ class Health:
         """The verdict on a peer."""
         if name in self._down:
             return Verdict.DOWN
-        return Verdict.SLOW if name in self._silent_since or self.avoided(name, now)[0] else Verdict.UP
+        is_slow = name in self._silent_since or self.avoided(name, now)[0] or self.rates.is_slow(name, now)
+        return Verdict.SLOW if is_slow else Verdict.UP
 
     # This agent's own lag.
 
@@ -353,10 +359,14 @@ class Health:
         if rate >= (pace / timing.pace_factor if pace else timing.floor_bytes_s):
             self._fair_at = now
             return False
-        holds_back = ahead > rate * timing.rate_s + timing.buffered_bytes
+        holds_back = self.holds_back(ahead, rate)
         if holds_back and now - self._fair_at > timing.fair_s:
             self._slow_until = now + timing.avoid_s
         return holds_back
+
+    def holds_back(self, ahead: float, rate: float) -> bool:
+        """Whether an uploader that sends at `rate` and has `ahead` more bytes could send faster, given its source."""
+        return ahead > rate * self.timing.rate_s + self.timing.buffered_bytes
 
     def is_slow_itself(self, now: float) -> bool:
         """Whether to send new downloaders elsewhere. Otherwise all that leave slow nodes meet at other slow nodes."""

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Body, Request, Source
     from mirror.core.oci import Repository
     from mirror.p2p.cluster.members import Holder, Index
-    from mirror.p2p.peers.download import AskUploader, DownloadWatch
+    from mirror.p2p.peers.download import AskUploader, Compare, DownloadWatch
     from mirror.p2p.peers.mac import PeerMac
     from mirror.p2p.peers.ranking import PeerRanking
     from mirror.p2p.peers.tls import PeerTls
@@ -531,6 +531,11 @@ class PeerBody(ObservedBody):
         """See `Stream`."""
         if self._watch is not None:
             self._watch.judge_rate(lambda: self._piece)
+
+    def report_rates(self, compare: Compare) -> None:
+        """Call `compare` with the download's rate, from `leave_if_slow` on."""
+        if self._watch is not None:
+            self._watch.compare = compare
 
     def broke_off(self, error: UnavailableError) -> None:
         if self.left:

@@ -106,6 +106,10 @@ class UploadSlots:
         """How many slots are taken."""
         return Load(sum(blob.slots for blob in self._blobs.values()), self._slots)
 
+    def count_downloaders(self) -> int:
+        """Return how many members are downloading blobs from this node."""
+        return len({reader for blob in self._blobs.values() for reader in blob.readers})
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on if it needs no slot or gets one, and refuse it otherwise."""
         digest, load = requested_blob(scope), self.load

@@ -76,16 +76,18 @@ class Relay:
 
     async def successor(self, position: int) -> Content | None:
         """The rest from the transfer that replaces the relay, if there is one. Raises `LeftBehindError`."""
-        if self._file is not None and self.request.gaps is not None:
-            self.request.gaps.pieces.skip(position)
-            if self._relayed.successor and (pieces := await self._relayed.successor(position)):
-                self._file.skip(position)
-                self._transfer = self._share(pieces, self._file)
-                if self._transfer is None:
-                    raise LeftBehindError("the rest cannot be shared")
-                self._file = None
+        gaps = self.request.gaps
+        if self._file is not None and gaps is not None:
+            gaps.pieces.skip(position)
         if self._transfer is None:
-            return None
+            other = await self._relayed.successor(position) if self._relayed.successor else None
+            if other is None or self._file is None or gaps is None or not gaps.wanted:
+                return other  # none, or a faster source that is relayed as well
+            self._file.skip(position)
+            self._transfer = self._share(other, self._file)
+            if self._transfer is None:
+                raise LeftBehindError("the rest cannot be shared")
+            self._file = None
         rest = range(position, self._size)
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 

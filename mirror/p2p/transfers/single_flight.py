@@ -146,19 +146,23 @@ class Transfers:
         key = _key(request)
         while opening := self._openings.get(key):
             await opening.over.wait()
-        relay = self._relays.get(key)
-        if relay and _is_whole(request) and key not in self._transfers and (again := relay.restart()):
-            await self._restart(relay, again)
+        if _is_whole(request):
+            await self.replace_relay(request)
         return await self.join(request, verified=False)
 
-    async def _restart(self, relay: Relay, request: Request) -> None:
-        """Replace a relay by a transfer. If that fails, the relay continues."""
+    async def replace_relay(self, request: Request) -> bool:
+        """Replace the object's relay by a transfer that peers can follow. Returns False if the relay continues."""
+        key, transfer = _key(request), None
+        relay = self._relays.get(key)
+        if relay is None or key in self._transfers or key in self._openings or (again := relay.restart()) is None:
+            return False
         with suppress(SourceError, OSError):
-            content = await self._begin(request, relay.source, verify=False, instead_of=relay)
+            content = await self._begin(again, relay.source, verify=False, instead_of=relay)
             if content is not None:
-                if transfer := self._transfers.get(_key(request)):
+                if transfer := self._transfers.get(key):
                     relay.move_to(transfer)
                 await content.body.aclose()
+        return transfer is not None
 
     def unread(self, request: Request) -> None:
         """The first request did not read the object, so the next one counts as the first."""
@@ -184,9 +188,9 @@ class Transfers:
         return transfer is not None and transfer.run_ahead()
 
     def waited_at(self, request: Request) -> float:
-        """See `Transfer.waited_at`; infinite when the object is no transfer."""
+        """See `Transfer.waited_at`. Minus infinity if the object has no transfer, and so no writer that waits."""
         transfer = self._transfers.get(_key(request))
-        return float("inf") if transfer is None else transfer.waited_at
+        return float("-inf") if transfer is None else transfer.waited_at
 
     def descriptor(self, request: Request) -> Descriptor | None:
         """What is known of an object in flight."""

@@ -469,6 +469,13 @@ WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
         "reg.example/a:1 cannot be prefetched: the disk is 80 % full",
         "skvaller prefetch",
     ),
+    "a shortage of CPU": (
+        replace(WELL, agent=agent(cpu_shortage={"age_s": 12, "cores": 0.05})),
+        "cpu",
+        Level.WARNING,
+        "short of CPU 12 s ago: it got 5 % of a core",
+        "CPU request",
+    ),
     "a refused settings file": (
         replace(WELL, agent=agent(settings={"refused": "a.toml, line 2: authorise", "need_restart": []})),
         "settings",

@@ -1,92 +1,321 @@
-"""A follower leaves a slow uploader only for a source that it has measured to be much faster."""
+"""A download leaves a slow peer only for a source that it has measured to be much faster."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
+from dataclasses import replace
 
 import pytest
 
-from mirror.core.errors import RefusedError
+from mirror.core.content.source import read_chunks
+from mirror.core.cpu import CpuWatch, Limits, Usage
+from mirror.core.errors import NoSourceLeftError, NotFoundError, RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import object_name
-from mirror.p2p.coordination import overtaking
-from mirror.p2p.coordination.leases import Leases
-from mirror.p2p.coordination.messages import Claim, Follow, Lead, Renewal, Scope, Wait
-from mirror.p2p.coordination.overtaking import Overtaking, Routes
+from mirror.p2p.coordination import Herd, Holders, overtaking
+from mirror.p2p.coordination.direct_download import REFUSED_S
+from mirror.p2p.coordination.leases import TRIAL_S, Leases
+from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
+from mirror.p2p.peers.rates import RECENT_S
 from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
 from tests.simulated_time import run
 
 RATE = 300_000
+"""At this rate the blob takes long enough for a guess."""
+BRISK = len(DATA) // 8
+"""At this rate the registry is sampled only if it was faster before."""
 IT = Scope.CLUSTER, object_name(BLOB.repository.registry, BLOB.digest)
+REQUEST = replace(BLOB, size=len(DATA), user_agent="containerd/2.1.0")
+REGISTRY = BLOB.repository.registry
 
 
 @pytest.fixture(autouse=True)
 def small_blobs(monkeypatch):
-    monkeypatch.setattr(overtaking, "WINDOW_FROM_BYTES", len(DATA))
+    monkeypatch.setattr(overtaking, "GUESS_BYTES_MIN", len(DATA))
+    monkeypatch.setattr(overtaking, "REGISTRY_BYTES_MIN", len(DATA))
 
 
-async def overtakes(source, lineage=("a-1",), *, position=0, waited_at=float("-inf"), rate_limit_s=0.0):
-    """Whether a follower of `lineage` continues from `source`, which is behind its uploader."""
-    cluster = FakeCluster(["a-1", "a-2", "a-3"])
-    await asyncio.sleep(10)
-    assert await cluster.claims_of("a-1").claim(Claim(*IT)) == Lead()
+def sending(rate, kind=FakeRegistry, **options):
+    return kind(chunk_s=CHUNK_BYTES / rate, **options)
 
-    async def get_token(_registry, _challenge):
+
+def starve(cpu: CpuWatch) -> None:
+    for second in range(2):
+        cpu.record(Usage(second, 0.05 * second), Usage(second + 1, 0.05 * (second + 1)), Limits(quota=0.05))
+
+
+class Scene:
+    """The node a-3 downloads from the first node of `lineage`, or from the holder a-1. `other` is any other peer."""
+
+    def __init__(self, registry, other=None, *, lineage=(), holders=("a-1",), waited_at=float("-inf"), name="a-3"):
+        self.cluster = cluster = FakeCluster(["a-1", "a-2", "a-3", "b-1"][: 3 + ("b-1" in holders)])
+        cluster.holding = set() if lineage else set(holders)
+        self.lineage, self.registry, self.other = lineage, registry, other
+        self.slow = FakePeer(name=lineage[0] if lineage else "a-1")
+        self.uploader, self.pace = cluster.paces[self.slow.name], cluster.paces[name]
+        self.node_rate = 0
+        self.herd = Herd(
+            self,
+            registry,
+            cluster.node(name),
+            cluster.claims_of(name),
+            self.pace,
+            waited_at=lambda _: waited_at,
+            get_token=self.get_token,
+            received_bytes=lambda: self.node_rate * now(),
+        )
+
+    async def get_token(self, _registry, _challenge):
         return "anonymous"
 
-    routes = Routes(
-        lambda _holders, request, _search: source.open(request),
-        source.open,
-        source,
-        cluster.node("a-3"),
-        cluster.claims_of("a-3"),
-        lambda _: waited_at,
-        lambda _: rate_limit_s,
-        get_token,
+    async def open_from(self, holders, request, _search):
+        if holders[0].target.name == self.slow.name:
+            return await self.slow.open(request)
+        if self.other is None:
+            raise NotFoundError("not here")
+        return await self.other.open(request)
+
+    async def moves(self, rate=RATE, *, position=0, waits_for_peer=True, meanwhile=lambda stream: None):
+        """Report a steady rate for three seconds. Returns where the rest comes from, or None if the download stays."""
+        await asyncio.sleep(10)
+        content = await self.slow.open(REQUEST)
+        if self.lineage:
+            assert await self.cluster.claims_of("a-1").claim(Claim(*IT)) == Lead()
+            content.source, content.lineage = "peer_in_flight", self.lineage
+        watcher = overtaking.Overtaking(REQUEST, self.herd._routes)
+        watcher.watch(content)
+        await watcher.compare(position, rate, False)
+        for _ in range(6):
+            await asyncio.sleep(0.5)
+            asyncio.get_running_loop().call_later(0.01, meanwhile, content.stream)
+            if not content.stream.left:
+                await watcher.compare(position, rate, waits_for_peer)
+        rest = await content.successor(position + 7)
+        assert content.stream.left == (rest is not None)
+        if rest is None:
+            return None
+        assert rest.positions == range(position + 7, len(DATA))
+        await rest.body.aclose()
+        return rest.origin
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def simulated(test):
+    """Run an async test in simulated time."""
+
+    def wrapper(*arguments, **options):
+        return run(test(*arguments, **options))
+
+    wrapper.__signature__ = inspect.signature(test)
+    return wrapper
+
+
+@pytest.mark.parametrize("lineage", [(), ("a-1",)], ids=["holder", "leader"])
+@pytest.mark.parametrize(("factor", "expected"), [(1, None), (2.5, None), (4, "upstream")])
+@simulated
+async def test_one_sample_from_the_registry_decides(lineage, factor, expected):
+    registry = sending(factor * RATE)
+    assert await Scene(registry, lineage=lineage).moves() == expected
+    assert len(registry.opened) == registry.closed == (2 if expected else 1)
+
+
+@pytest.mark.parametrize("options", [{"lineage": ("a-2", "a-1")}, {"holders": ("a-1", "a-2")}], ids=["relay", "holder"])
+@pytest.mark.parametrize(("factor", "expected"), [(2.5, None), (4, "peer")])
+@simulated
+async def test_one_sample_from_another_peer_decides(options, factor, expected):
+    other = sending(factor * RATE, FakePeer, name="a-2")
+    assert await Scene(sending(RATE), other, **options).moves() == expected
+    assert len(other.opened) == other.closed == (2 if expected else 1)
+
+
+@simulated
+async def test_a_healthy_chain_sends_no_sample():
+    other, registry = FakePeer(open_until=RATE), FakeRegistry()
+    assert not await Scene(registry, other, lineage=("a-2", "a-1")).moves()
+    assert (other.given, registry.opened) == (0, [])
+
+
+@pytest.mark.parametrize("knows", ["pace", "uploader"])
+@simulated
+async def test_a_short_download_samples_the_registry_if_either_node_saw_it_much_faster(knows):
+    scene = Scene(FakeRegistry())
+    getattr(scene, knows).health.rates.record_registry(REGISTRY, 4 * BRISK, -1000)
+    assert await scene.moves(BRISK) == "upstream"
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["unknown", "as slow", "busy holder", "own link", "own runtime", "own reader", "nearly done", "leader waits"],
+)
+@simulated
+async def test_the_registry_is_not_asked_without_a_likely_gain(reason):
+    scene = Scene(
+        FakeRegistry(),
+        waited_at=float("inf" if reason == "own runtime" else "-inf"),
+        lineage=("a-1",) * (reason == "leader waits"),
     )
-    follower, content = Overtaking(BLOB, routes), await FakePeer(name=lineage[0]).open(BLOB)
-    content.source, content.lineage = "peer_in_flight", lineage
-    follower.watch(content)
-    for _ in range(5):
-        await follower.ask_uploader(lineage[0], position, RATE, 0)
-    rest = await content.successor(position + 7)
-    assert content.stream.left == (rest is not None)
-    return rest is not None and rest.positions == range(position + 7, len(DATA))
+    if reason != "unknown":
+        scene.uploader.health.rates.record_registry(REGISTRY, (2 if reason == "as slow" else 4) * BRISK, 0)
+    scene.uploader.count_downloaders = lambda: 2 if reason == "busy holder" else 1
+    scene.node_rate = 3 * BRISK if reason == "own link" else 0
+    position = len(DATA) - BRISK if reason == "nearly done" else 0
+    assert not await scene.moves(BRISK, position=position, waits_for_peer=reason != "own reader")
+    assert not scene.registry.opened
 
 
-@pytest.mark.parametrize("lineage", [("a-1",), ("a-2", "a-1")])
-@pytest.mark.parametrize(("factor", "expected"), [(1, False), (2.5, False), (4, True)])
-def test_one_sample_decides(lineage, factor, expected):
-    source = FakeRegistry(chunk_s=CHUNK_BYTES / RATE / factor)
-    assert run(overtakes(source, lineage)) == expected
-    assert (len(source.opened), source.closed) == (1 + expected, 1)
+@simulated
+async def test_the_registry_is_not_asked_during_its_rate_limit():
+    scene = Scene(FakeRegistry())
+    scene.herd._rate_limits.note(REQUEST, 100)
+    assert not await scene.moves()
+    assert not scene.registry.opened
 
 
-def test_a_healthy_chain_sends_no_sample():
-    source = FakeRegistry(open_until=RATE)
-    assert not run(overtakes(source, ("a-2", "a-1")))
-    assert source.given == 0
+@simulated
+async def test_a_holder_that_recovers_during_the_sample_is_kept():
+    def recover(stream):
+        stream.came += 10 * RATE
+
+    scene = Scene(sending(10 * RATE))
+    assert not await scene.moves(meanwhile=recover)
+    assert scene.registry.opened
 
 
-@pytest.mark.parametrize("reason", [{"position": len(DATA) - RATE}, {"waited_at": float("inf")}, {"rate_limit_s": 9}])
-def test_the_registry_is_not_asked_without_a_possible_gain(reason):
-    registry = FakeRegistry()
-    assert not run(overtakes(registry, **reason))
-    assert not registry.opened
+@simulated
+async def test_a_holder_in_another_zone_is_not_sampled_without_evidence():
+    scene = Scene(FakeRegistry(), FakePeer(name="b-1"), holders=("a-1", "b-1"))
+    assert not await scene.moves(BRISK)
+    assert not scene.other.opened
 
 
 @pytest.mark.parametrize("is_public", [True, False])
-def test_a_follower_without_a_token_takes_over_only_a_public_image(is_public):
+@simulated
+async def test_a_follower_without_a_token_takes_over_only_a_public_image(is_public):
     refusal = RefusedError(401, [("WWW-Authenticate", 'Bearer realm="https://registry.test/token"')], b"")
     registry = FakeRegistry(failures=[refusal] * (1 if is_public else 2))
-    assert run(overtakes(registry)) == is_public
+    assert bool(await Scene(registry, lineage=("a-1",)).moves()) == is_public
     assert registry.opened[-1].authorization == "Bearer anonymous"
 
 
+@simulated
+async def test_the_next_blob_avoids_a_slow_holder_until_that_is_forgotten():
+    scene = Scene(FakeRegistry())
+    assert await scene.moves()
+    with pytest.raises(NotFoundError, match="slow"):
+        await Holders(scene.herd, scene.slow).open(REQUEST)
+    content = await scene.herd.open(REQUEST)
+    await content.body.aclose()
+    assert content.origin == "upstream"
+    await asyncio.sleep(RECENT_S)
+    assert (await scene.herd.open(REQUEST)).origin == "peer"
+
+
+@pytest.mark.parametrize("failure", [UnavailableError("down"), NotFoundError("deleted"), RefusedError(403, [], b""), 0])
+@simulated
+async def test_a_slow_holder_still_serves_when_the_registry_fails_or_hangs(failure):
+    scene = Scene(FakeRegistry())
+    assert await scene.moves()
+    scene.registry.failure, scene.registry.first_byte_s = failure or None, 0 if failure else 1000
+    assert (await scene.herd.open(REQUEST)).origin == "peer"
+    asked = len(scene.registry.opened)
+    assert (await scene.herd.open(REQUEST)).origin == "peer"
+    assert len(scene.registry.opened) == asked
+
+
+@pytest.mark.parametrize(("is_short_too", "expected"), [(False, "upstream"), (True, None)])
+@simulated
+async def test_a_leader_that_is_short_of_cpu_loses_its_lease_only_to_a_node_with_more(is_short_too, expected):
+    scene = Scene(sending(2 * BRISK), lineage=("a-1",))
+    starve(scene.uploader.cpu)
+    scene.pace.cpu.is_limited = is_short_too
+    assert await scene.moves(BRISK) == expected
+
+
+@simulated
+async def test_a_follower_that_is_short_of_cpu_leaves_the_blob_to_its_runtime_once():
+    scene = Scene(FakeRegistry())
+    scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
+    starve(scene.pace.cpu)
+    with pytest.raises(NoSourceLeftError, match="short of CPU"):
+        await scene.moves(BRISK)
+    with pytest.raises(NotFoundError, match="short of CPU"):
+        await scene.herd.open(REQUEST)
+    await asyncio.sleep(REFUSED_S + TRIAL_S)
+    assert (await scene.herd.open(REQUEST)).origin == "peer"
+    assert not await scene.moves(BRISK)
+
+
+@simulated
+async def test_a_follower_that_is_short_of_cpu_stays_while_the_registry_is_down():
+    scene = Scene(FakeRegistry(failure=UnavailableError("down")))
+    scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
+    starve(scene.pace.cpu)
+    assert not await scene.moves(BRISK)
+
+
+@pytest.mark.parametrize(
+    ("client", "is_followed", "stays"),
+    [("containerd/2.1.0", False, False), ("containerd/2.1.0", True, True), ("containers/5.30", False, True)],
+)
+@simulated
+async def test_a_leader_that_is_short_of_cpu_leaves_a_blob_to_containerd_unless_it_is_followed(
+    client, is_followed, stays
+):
+    scene = Scene(sending(BRISK), holders=())
+    starve(scene.pace.cpu)
+    await asyncio.sleep(10)
+    content, size = await scene.herd.open(replace(REQUEST, user_agent=client)), 0
+    if is_followed:
+        assert await scene.cluster.claims_of("a-2").claim(Claim(*IT)) == Follow("a-3")
+    try:
+        async for chunk in read_chunks(content.body):
+            size += len(chunk)
+            assert await content.successor(size) is None
+    except NoSourceLeftError:
+        assert size < len(DATA) / 4
+    await content.body.aclose()
+    assert (size == len(DATA)) == stays
+
+
+def coordinator():
+    return Leases(lambda _: True, lambda: False)
+
+
 def test_one_follower_gets_the_lease_of_a_leader_that_is_not_far_ahead():
-    leases = Leases(lambda _: True, lambda: False)
+    leases = coordinator()
     leases.answer("ann", Renewal(*IT, 100), 0)
     assert isinstance(leases.answer("bob", Claim(*IT, 10, slow="ann", slow_below=50), 0), Wait)
     assert leases.answer("bob", Claim(*IT, 90, slow="ann", slow_below=130), 0) == Lead()
     assert isinstance(leases.answer("cyd", Claim(*IT, 90, slow="ann", slow_below=130), 0), Wait)
     leases.answer("bob", Renewal(*IT, 200), 0)
     assert leases.answer("ann", Renewal(*IT, 110), 0) == Follow("bob")
+
+
+def test_one_node_at_a_time_samples_the_registry_and_the_others_are_referred_to_it():
+    leases, trial = coordinator(), Claim(*IT, slow="ann", trial=True)
+    leases.answer("ann", Renewal(*IT, 100), 0)
+    leases.answer("ann", Release(*IT, End.DONE), 0)
+    assert leases.answer("bob", trial, 1) == Lead(escape=True)
+    assert isinstance(leases.answer("cyd", trial, TRIAL_S), Closed)
+    assert leases.answer("cyd", trial, TRIAL_S + 1) == Lead(escape=True)
+    assert leases.answer("cyd", Claim(*IT, slow="ann"), TRIAL_S + 1) == Lead()
+    assert leases.answer("bob", trial, TRIAL_S + 2) == Follow("cyd")
+
+
+def test_an_idle_node_gets_the_lease_although_a_limited_one_asked_first():
+    leases = coordinator()
+    assert isinstance(leases.answer("busy", Claim(*IT, limited=True), 0), Wait)
+    assert leases.answer("idle", Claim(*IT), 0.1) == Lead()
+
+
+@pytest.mark.parametrize(("limited", "allowed"), [(["ann"], ["ann"]), (["ann", "bob"], []), ([], ["ann"])])
+def test_at_most_one_node_leaves_a_blob_to_its_runtime_and_none_if_several_are_limited(limited, allowed):
+    leases = coordinator()
+    leases.answer("idle", Renewal(*IT, 100), 0)
+    for name in limited:
+        leases.answer(name, Claim(*IT, limited=True), 0)
+    answers = {name: leases.answer(name, Claim(*IT, slow=name, trial=True), 1) for name in ("ann", "bob")}
+    assert [name for name, answer in answers.items() if answer == Lead(escape=True)] == allowed

@@ -27,6 +27,7 @@ from tests.fakes import BLOB, DATA, FakeRegistry
 from tests.herds import Listed
 from tests.serving import scripted
 from tests.simulated_time import run
+from tests.waiting import until
 
 QUICK = Timing(trickle_s=0.05, check_s=0.05, rate_s=0.2, lag_factor=0.0)
 SIZE = 10**11
@@ -121,6 +122,27 @@ async def test_the_uploader_hears_the_rate_and_the_position_and_is_only_slow():
     assert all(0 < rate <= size / QUICK.rate_s for rate, size in zip(rates, came, strict=True))
     assert max(rates) > 500_000, "a pause of this process lowers only one of them"
     assert min(rates) <= health.pace <= max(rates)
+
+
+@pytest.mark.parametrize(
+    ("chunk_bytes", "source_s", "reader_s", "expected"),
+    [(1000, 0.005, 0.0, True), (2**20, 0.0, 0.002, False)],
+    ids=["slow peer", "slow reader"],
+)
+async def test_a_steady_rate_is_reported_with_the_side_that_limits_it(chunk_bytes, source_s, reader_s, expected):
+    reports = []
+
+    async def compare(_position, _rate, waits_for_peer):
+        reports.append(waits_for_peer)
+
+    timing = replace(QUICK, check_s=0.2, floor_bytes_s=0)
+    async with download(chunk_bytes, source_s, timing=timing) as (content, _):
+        content.stream.report_rates(compare)
+        reading = asyncio.create_task(read_for(content, 60, reader_s))
+        await until(lambda: reports.count(expected) >= 3, 30)
+        reading.cancel()
+        await asyncio.wait([reading])
+    assert expected or not any(reports)
 
 
 async def test_a_closed_download_is_no_longer_watched():

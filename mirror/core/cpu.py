@@ -1,0 +1,150 @@
+"""Detects that the agent's control group gives it less CPU than it needs.
+
+The container runtime runs outside the pods' control groups. So when pods use up a node's CPU, the runtime still gets
+its share, while the agent gets only what it requested. A machine that is simply overloaded slows both alike, and does
+not count as a shortage here.
+
+| the agent's control group has | the agent is *limited* | it is *short* of CPU |
+|---|---|---|
+| a quota below `CORES_MIN` | always | while it uses up that quota |
+| less than the default weight | while it waits for a core much longer than it runs | while it waits most of the time |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from mirror.core.ticks import to_tick
+
+POLL_INTERVAL_S: Final = 0.5
+POLLS_MIN: Final = 2
+"""The number of intervals in a row that make a shortage."""
+CORES_MIN: Final = 0.5
+"""With this much CPU an agent downloads about as fast as a runtime."""
+QUOTA_USED_MIN: Final = 0.8
+WAITING_SHARE_MIN: Final = 0.5
+WAIT_FACTOR: Final = 2.0
+WAITED_S_MIN: Final = 0.01
+"""An agent is limited if it recently waited for `WAIT_FACTOR` times as long as it ran, and at least this long."""
+DECAY: Final = 0.9
+"""The weight that earlier intervals keep at each poll. They fade within about five seconds."""
+IDLE_CORES: Final = 0.01
+LIMITS_S: Final = 10.0
+"""An agent that uses less than `IDLE_CORES` reads its limits only this often."""
+REPORTED_S: Final = 600.0
+"""How long `doctor` reports a shortage, and the minimum time between two warnings in the log."""
+
+log = logging.getLogger("mirror.cpu")
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The settings of a control group. `quota` is in cores."""
+
+    quota: float = inf
+    has_low_weight: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """Totals at time `at`: the CPU time of the process, and how long the event loop ran and waited for a core."""
+
+    at: float
+    process_s: float
+    ran_s: float = 0.0
+    waited_s: float = 0.0
+
+
+class CpuWatch:
+    """Reports whether the agent `is_limited` and whether it `is_short` of CPU. Both are false unless `run` runs."""
+
+    def __init__(self) -> None:
+        self.is_limited = False
+        self._short_polls = 0
+        self._ran_s = self._waited_s = self._cores = 0.0
+        self._short_at = self._logged_at = -inf
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the agent needs more CPU than it gets right now."""
+        return self._short_polls >= POLLS_MIN
+
+    def last_shortage(self, now: float) -> dict[str, float] | None:
+        """Describe the last shortage, if it was recent: its age, and how many cores the agent got."""
+        age_s = now - self._short_at
+        return {"age_s": round(age_s), "cores": round(self._cores, 3)} if age_s < REPORTED_S else None
+
+    async def run(self) -> None:
+        """Measure until cancelled."""
+        before, limits, read_at = read_usage(), Limits(), -inf
+        while True:
+            await asyncio.sleep(to_tick(POLL_INTERVAL_S))
+            after = read_usage()
+            if after.at - before.at < POLL_INTERVAL_S / 2:  # too short to contain several periods of a quota
+                continue
+            if after.process_s - before.process_s > IDLE_CORES * POLL_INTERVAL_S or after.at - read_at > LIMITS_S:
+                limits, read_at = read_limits(), after.at
+            self.record(before, after, limits)
+            before = after
+
+    def record(self, before: Usage, after: Usage, limits: Limits) -> None:
+        """Judge the interval between two measurements."""
+        seconds, waited_s = after.at - before.at, after.waited_s - before.waited_s
+        cores = (after.process_s - before.process_s) / seconds
+        self._ran_s = DECAY * self._ran_s + after.ran_s - before.ran_s
+        self._waited_s = DECAY * self._waited_s + waited_s
+        has_quota = limits.quota < CORES_MIN
+        is_outweighed = limits.has_low_weight and self._waited_s >= max(WAIT_FACTOR * self._ran_s, WAITED_S_MIN)
+        self.is_limited = has_quota or is_outweighed
+        is_throttled = has_quota and cores >= QUOTA_USED_MIN * limits.quota
+        is_waiting = is_outweighed and waited_s >= WAITING_SHARE_MIN * seconds and cores < CORES_MIN
+        self._short_polls = self._short_polls + 1 if is_throttled or is_waiting else 0
+        if not self.is_short:
+            return
+        self._short_at, self._cores = after.at, cores
+        if after.at - self._logged_at >= REPORTED_S:
+            self._logged_at = after.at
+            log.warning(
+                "the agent is short of CPU: it gets %.0f %% of a core, which slows down pulls; raise its CPU %s",
+                100 * cores,
+                "limit" if is_throttled else "request",
+            )
+
+
+def read_usage() -> Usage:
+    """Measure this process and the calling thread. The thread's times are 0 if the kernel does not report them."""
+    ran_ns = waited_ns = 0
+    with suppress(OSError, ValueError), open("/proc/thread-self/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
+        ran_ns, waited_ns, _ = map(int, file.read(100).split())
+    return Usage(time.monotonic(), time.process_time(), ran_ns / 1e9, waited_ns / 1e9)
+
+
+def read_limits(root: Path = Path("/sys/fs/cgroup"), memberships: Path = Path("/proc/self/cgroup")) -> Limits:
+    """Read the limits of this process's control group, of version 1 or 2. If they cannot be read, there are none."""
+    with suppress(OSError, ValueError, KeyError):
+        lines = (line.split(":", 2) for line in memberships.read_text().splitlines())
+        paths = {controller: path for _, controllers, path in lines for controller in controllers.split(",")}
+        if "cpu" in paths:
+            group = _find_group(root / "cpu", paths["cpu"])
+            quota, period, shares = (
+                int((group / f"cpu.{name}").read_text()) for name in ("cfs_quota_us", "cfs_period_us", "shares")
+            )
+            return Limits(quota / period if quota > 0 else inf, shares < 1024)
+        group = _find_group(root, paths[""])
+        limit, period_text = (group / "cpu.max").read_text().split()
+        weight = int((group / "cpu.weight").read_text())
+        return Limits(inf if limit == "max" else int(limit) / int(period_text), weight < 100)
+    return Limits()
+
+
+def _find_group(mount: Path, path: str) -> Path:
+    """A container may have only its own group mounted, while `path` is still the host's."""
+    group = mount / path.lstrip("/")
+    return group if group.is_dir() else mount

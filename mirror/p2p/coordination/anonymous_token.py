@@ -1,0 +1,44 @@
+"""Opens a blob at the registry for a client that has no token.
+
+A runtime that got everything from peers has never been challenged, and most registries require a token for public
+images too. This matters only when the agent prefers the registry to a slow peer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from mirror.core.errors import RefusedError
+from mirror.upstream.challenge import Challenge
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor
+
+    GetToken = Callable[[str, Challenge], Awaitable[str]]
+
+
+class WithAnonymousToken:
+    """Wraps the registry, and answers its challenge with an anonymous token. `authorization` is the last such token."""
+
+    def __init__(self, upstream: Source, get_token: GetToken | None) -> None:
+        self.authorization: str | None = None
+        self._upstream = upstream
+        self._get_token = get_token
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object with the client's own credentials."""
+        return await self._upstream.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object with the client's credentials, and with an anonymous token if the registry refuses those."""
+        try:
+            return await self._upstream.open(request)
+        except RefusedError as refusal:
+            if self._get_token is None or (challenge := Challenge.find(refusal.headers)) is None:
+                raise
+        self.authorization = f"Bearer {await self._get_token(request.repository.registry, challenge)}"
+        return await self._upstream.open(replace(request, authorization=self.authorization))

@@ -1,0 +1,75 @@
+"""Leaves a blob to the runtime when the agent is too short of CPU to download it at full speed.
+
+The agent ends its response, and answers the runtime's next request for the blob with 404. The runtime then continues at
+the registry, at the same offset. That costs another copy, which no node can follow. So the blob's coordinator decides:
+
+| when | the download |
+|---|---|
+| another node with little CPU has claimed the blob | stays, because one copy matters more than speed |
+| another node has just left the blob to its runtime | stays, for the same reason |
+| the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
+| otherwise | goes to the runtime |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import NotFoundError
+from mirror.p2p.cluster.keys import object_name
+from mirror.p2p.coordination.messages import Claim, Lead, Scope
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Request
+    from mirror.core.oci import Digest
+    from mirror.p2p.coordination.claims import Claims
+
+FALLS_BACK: Final = "containerd/"
+"""The User-Agent of the only client that continues a blob at the next host."""
+LEFT_S_MIN: Final = 2.0
+"""A download that ends sooner stays with the agent."""
+REFUSED_S: Final = 5.0
+"""Requests for the blob are refused until none has come for this long. A kubelet retries a failed pull after 10 s."""
+BLOBS_MAX: Final = 1024
+REASON: Final = "the agent is short of CPU, so the runtime downloads this blob itself"
+
+log = logging.getLogger("mirror.herd")
+
+
+class DirectDownloads:
+    """The blobs that this agent has left to its runtime.
+
+    Each blob is left only once. If the runtime cannot reach the registry, its next attempt goes through the agent.
+    """
+
+    def __init__(self, claims: Claims) -> None:
+        self._claims = claims
+        self._refused_until: dict[Digest, float] = {}
+
+    def check(self, request: Request) -> None:
+        """Raise `NotFoundError` if the runtime is to download this blob itself."""
+        now = asyncio.get_running_loop().time()
+        if now < self._refused_until.get(request.digest, -inf) and request.user_agent.startswith(FALLS_BACK):
+            self._refused_until[request.digest] = now + REFUSED_S
+            raise NotFoundError(REASON)
+
+    def is_possible(self, request: Request, left_s: float) -> bool:
+        """Whether the client could take over a download that needs `left_s` more seconds, and would gain from it."""
+        can_fall_back = request.user_agent.startswith(FALLS_BACK) and not request.all_or_nothing
+        return can_fall_back and left_s >= LEFT_S_MIN and request.digest not in self._refused_until
+
+    async def start(self, request: Request) -> bool:
+        """Ask the coordinators. If they agree, return True: the caller must then end its download."""
+        name, roster = object_name(request.repository.registry, request.digest), self._claims.roster()
+        for scope in Scope if roster.zoned else [Scope.CLUSTER]:
+            claim = Claim(scope, name, slow=roster.me.name, trial=True, limited=True)
+            if await self._claims.claim(claim) != Lead(escape=True):
+                return False
+        self._refused_until[request.digest] = asyncio.get_running_loop().time() + REFUSED_S
+        if len(self._refused_until) > BLOBS_MAX:
+            del self._refused_until[next(iter(self._refused_until))]
+        log.info("the agent is short of CPU, so the runtime downloads the rest of %s itself", request.digest)
+        return True

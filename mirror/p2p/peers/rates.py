@@ -1,0 +1,70 @@
+"""Remembers how fast registries were, and which peers were too slow. Pure: time is an argument.
+
+`mirror.p2p.coordination.overtaking` uses these rates to decide whether another source is worth a sample. After it has
+left a peer, they keep the next downloads away from that peer.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+FACTOR: Final = 3.0
+"""A source is left for one that is this many times as fast. A sample is discarded, so it is faster than a real
+download. A lower factor replaces healthy sources."""
+RECENT_S: Final = 60.0
+"""How long a rate is trusted without a new measurement."""
+MEASURED_BYTES_MIN: Final = 2_000_000
+"""The time of a shorter download depends more on buffers and round trips than on the rate."""
+AVOIDED_S_MIN: Final = 0.5
+"""A slow holder is still used for an object that it sends within this time."""
+ENTRIES_MAX: Final = 256
+"""The maximum number of registries, and of slow peers. The oldest entry is dropped first."""
+
+
+class Rates:
+    """Rates in bytes per second, each with the time of its measurement."""
+
+    def __init__(self) -> None:
+        self._registries: dict[str, tuple[float, float]] = {}
+        self._slow_peers: dict[str, tuple[float, float]] = {}
+
+    def record_registry(self, registry: str, rate: float, now: float) -> None:
+        """Record the rate of a download or a sample from a registry."""
+        _record(self._registries, registry, rate, now)
+
+    def last_registry_rate(self, registry: str) -> float:
+        """Return the registry's last rate, however old it is, or 0 if there is none."""
+        return self._registries.get(registry, (0.0, 0.0))[0]
+
+    def recent_registry_rate(self, registry: str, now: float) -> float | None:
+        """Return the registry's last rate if it is recent."""
+        return _recent(self._registries, registry, now)
+
+    def record_slow_peer(self, name: str, rate: float, now: float) -> None:
+        """Record that a download left this peer for a faster source."""
+        _record(self._slow_peers, name, rate, now)
+
+    def is_slow(self, name: str, now: float) -> bool:
+        """Whether a download recently left this peer for a faster source."""
+        return _recent(self._slow_peers, name, now) is not None
+
+    def has_slow_peers(self, now: float) -> bool:
+        """Whether any peer `is_slow`."""
+        return bool(self._slow_peers) and self.is_slow(next(reversed(self._slow_peers)), now)
+
+    def prefers_registry(self, registry: str, peer: str, size: int, now: float) -> bool:
+        """Whether to download `size` bytes from the registry although this peer has them."""
+        slow, fast = _recent(self._slow_peers, peer, now), self.recent_registry_rate(registry, now)
+        return slow is not None and fast is not None and fast >= FACTOR * slow and size > AVOIDED_S_MIN * slow
+
+
+def _record(rates: dict[str, tuple[float, float]], name: str, rate: float, now: float) -> None:
+    rates.pop(name, None)
+    rates[name] = rate, now
+    if len(rates) > ENTRIES_MAX:
+        del rates[next(iter(rates))]
+
+
+def _recent(rates: dict[str, tuple[float, float]], name: str, now: float) -> float | None:
+    rate, at = rates.get(name, (0.0, float("-inf")))
+    return rate if now - at < RECENT_S else None
