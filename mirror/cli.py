@@ -1,4 +1,4 @@
-"""The command line: `skvaller COMMAND`. What each command does is in `mirror.commands`."""
+"""The entry point of `skvaller COMMAND`. The commands themselves are in `mirror.commands`."""
 
 from __future__ import annotations
 
@@ -32,18 +32,19 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
             if sys.stdout is not None:
                 sys.stdout.flush()
     except BrokenPipeError:
-        # Who reads has enough, as in `skvaller find nginx | head -1`. What is left must not be tried again at the exit.
+        # The reader has exited, as in `skvaller find nginx | head -1`. Discard the rest, or Python would try to flush
+        # it again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 128 + signal.SIGPIPE
     sys.exit(code)
 
 
 def run(arguments: Sequence[str] | None) -> int:
-    """Run one command; returns its code."""
+    """Run one command and return its exit code."""
     words = sys.argv[1:] if arguments is None else arguments
-    # An agent loads no other command: it may start on a twentieth of a core.
+    # `serve` imports no other command, because the agent may have to start on a twentieth of a core.
     options = make_parser(agent_only=list(words[:1]) == ["serve"]).parse_args(words or ["--help"])
-    from mirror.core.options import SettingsError  # noqa: PLC0415 (loaded by now, in less time)
+    from mirror.core.options import SettingsError  # noqa: PLC0415 (the parser has imported it, faster)
 
     try:
         return int(options.run(options))
@@ -52,7 +53,7 @@ def run(arguments: Sequence[str] | None) -> int:
         return USAGE_ERROR
     except BrokenPipeError:
         raise
-    except OSError as error:  # a file that cannot be read or written, above all
+    except OSError as error:  # usually a file that cannot be read or written
         complain(error)
         return 1
     except KeyboardInterrupt:

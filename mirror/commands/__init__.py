@@ -18,6 +18,6 @@ Commands = argparse._SubParsersAction  # noqa: SLF001 (argparse has no public na
 
 
 def complain(error: BaseException | str) -> None:
-    """Tell the user what went wrong."""
+    """Print an error message to standard error, without any credentials in it."""
     text = in_words(error) if isinstance(error, BaseException) else error
     print(f"skvaller: {without_credentials(text)}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""`skvaller help` and `skvaller version`, which docker and kubectl have beside the flags."""
+"""`skvaller help` and `skvaller version`. Users of docker and kubectl expect them as commands, not only as flags."""
 
 from __future__ import annotations
 

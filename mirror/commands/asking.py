@@ -1,4 +1,4 @@
-"""What the commands that show something of an agent share: they ask its local API and print lines, or JSON."""
+"""Declares the simple commands that request one view from the agent's local API, and print it as text or JSON."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def add_asking(
     description: str,
     lines: Callable[[Any], Iterable[str]],
 ) -> argparse.ArgumentParser:
-    """Declare a command that asks the agent for the view of its own name, and prints `lines` of the answer.
+    """Declare a command that requests the view with the command's name, and formats it with `lines`.
 
-    A positional argument that is declared on the parser that this returns goes into the query.
+    Further arguments that the caller declares on the returned parser are sent as the query.
     """
     parser = commands.add_parser(name, help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")

@@ -1,4 +1,4 @@
-"""`skvaller images --all`: the images that nodes hold, as the live page lists them."""
+"""Formats the images that nodes have pulled, for `skvaller images`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def cluster_image_lines(view: Mapping[str, Any]) -> Iterator[str]:
-    """The answer of `mirror.admin.api.images` as a table."""
+    """Format the response of `mirror.admin.api.images` as a table."""
     if not view["images"]:
         yield "no node has pulled an image by tag yet"
         return

@@ -1,4 +1,4 @@
-"""`skvaller completion`: completion of commands and flags for a shell, made from the parser itself."""
+"""`skvaller completion`: generate a shell completion script from the argument parser."""
 
 from __future__ import annotations
 

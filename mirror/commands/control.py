@@ -1,4 +1,4 @@
-"""`skvaller invalidate` and `skvaller mirroring`: have this machine's agent do something."""
+"""`skvaller invalidate` and `skvaller mirroring`: invalidate a tag, and use the kill switch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`skvaller doctor`: whether pulls on this node go through the mirror, and what to do if not."""
+"""`skvaller doctor`: check that pulls on this node go through the mirror, and say what to fix."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.admin.doctor import Places
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
-    docker = files[:3] == (None, CONFIG, None)  # otherwise the question is about another containerd
+    docker = files[:3] == (None, CONFIG, None)  # otherwise the user is checking another containerd
     return _examine(Places(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json)
 
 
@@ -81,7 +81,7 @@ def _examine(places: Places, *, as_json: bool) -> int:
 
 
 def finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
-    """The findings in lines for people."""
+    """Format the findings, each with its reason and remedy."""
     for finding in findings:
         yield f"{LABELS[finding.level]:8} {finding.check}: {finding.what}"
         if finding.why:

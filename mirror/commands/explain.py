@@ -1,4 +1,4 @@
-"""`skvaller explain IMAGE`: where its objects are, and where this node would take them from."""
+"""`skvaller explain IMAGE`: show which nodes have each object of an image, and where this node would get it."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def explanation_lines(answer: dict[str, Any]) -> Iterator[str]:
-    """The agent's answer (a `mirror.admin.api.explain.Explanation`) in lines for people; much of it others chose."""
+    """Format a `mirror.admin.api.explain.Explanation`. Much of its text is untrusted, so it is made printable."""
     return (printable(line) for line in _lines(answer))
 
 
@@ -116,7 +116,7 @@ def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     for name, last in sorted(fetched, key=lambda each: -_end(each[1])):
         if not pull or min(each["at"] for _, each in pull) - _end(last) <= PULL_GAP_S_MAX:
             pull.append((name, last))
-    lookup = answer["last"]  # a later one is that of a pod that found the image here
+    lookup = answer["last"]  # a later lookup belongs to a pod that found the image here
     if pull and lookup and 0 < min(each["at"] for _, each in pull) - lookup["at"] <= PULL_GAP_S_MAX + lookup["seconds"]:
         pull.append(("resolving the name", lookup))
     return pull

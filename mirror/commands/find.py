@@ -32,7 +32,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def find_lines(found: dict[str, Any]) -> Iterator[str]:
-    """What was found (`mirror.admin.api.views.Views.find`) in lines for people."""
+    """Format the result of `mirror.admin.api.views.Views.find`."""
     if found["images"]:
         rows = [[printable(each["name"]), each["digest"], str(each["holders"])] for each in found["images"]]
         yield from table_lines(["image", "manifest", "nodes "], rows)

@@ -1,4 +1,4 @@
-"""Kinds of flag that several commands have: settings and durations."""
+"""Declares the kinds of flag that several commands share: settings and durations."""
 
 from __future__ import annotations
 

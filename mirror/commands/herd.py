@@ -1,4 +1,4 @@
-"""`skvaller herd`: which nodes take an object from which now."""
+"""`skvaller herd`: show the nodes that are downloading an object, as a tree of their sources."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
-    """A herd (`mirror.p2p.coordination.rollout_view.HerdWatch.look`) in lines for people."""
+    """Format the result of `mirror.p2p.coordination.rollout_view.HerdWatch.look` as a tree."""
     nodes = {each["name"]: each for each in herd["nodes"]}
     if not nodes:
         yield "no node is downloading it"
@@ -41,13 +41,13 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     children: dict[str, list[str]] = {}
     for name, each in nodes.items():
         children.setdefault(each["giver"] if each["giver"] in nodes else "", []).append(name)
-    taking = [each for each in nodes.values() if each["taking"]]
-    done = sum(each["done"] for each in taking)
-    yield f"{count_text(len(taking), 'node')} downloading {size_text(herd['size'])} each; {size_text(done)} done in all"
+    downloading = [each for each in nodes.values() if each["taking"]]
+    done, size = size_text(sum(each["done"] for each in downloading)), size_text(herd["size"])
+    yield f"{count_text(len(downloading), 'node')} downloading {size} each; {done} done in all"
     shown: set[str] = set()
 
     def tree(name: str, depth: int) -> Iterator[str]:
-        if name in shown:  # what nodes say of each other is of different moments
+        if name in shown:  # nodes report at different moments, so there may be cycles
             return
         shown.add(name)
         each = nodes[name]

@@ -1,4 +1,4 @@
-"""Tells users of an image's name that no node knows it, and which one they may have meant."""
+"""Warns the user when no node has the image that a command names, and suggests similar names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def check_name(agent: str, image: str, then: str = "") -> None:
-    """Say so if no node is known to have the image, and what is done `then`. Raises `NoAgentError`."""
+    """Print a warning, followed by `then`, if no node is known to have the image. Raises `NoAgentError`."""
     if image.startswith(("sha256:", "sha512:")):
         return
     try:
@@ -23,7 +23,7 @@ def check_name(agent: str, image: str, then: str = "") -> None:
     except NoAgentError:
         raise
     except (InvalidReferenceError, AgentError):
-        return  # the agent says what is wrong when it is asked for the thing itself
+        return  # the command's own request will report the error
     name = f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}"
     is_known = found["holders"] if isinstance(reference, Digest) else name in {each["name"] for each in found["images"]}
     if not is_known:
@@ -31,5 +31,5 @@ def check_name(agent: str, image: str, then: str = "") -> None:
 
 
 def meant_text(names: Sequence[str]) -> str:
-    """Asks whether one of the names was meant, with a space in front; "" without any."""
+    """Returns " (did you mean A or B?)", or "" if there are no names."""
     return f" (did you mean {' or '.join(map(printable, names))}?)" if names else ""

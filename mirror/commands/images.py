@@ -1,4 +1,4 @@
-"""`skvaller images`: list the pushed images, and say why copies are missing."""
+"""`skvaller images`: list the images that nodes have pulled or, if push is on, the pushed images and their copies."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _images(options: argparse.Namespace) -> int:
 
 
 def _add_platforms(agent: str, images: Sequence[dict[str, Any]]) -> None:
-    """Give each image its `platforms`, or None. If no holder reports them, they come from the manifests."""
+    """Set each image's `platforms`, or None if unknown. If no holder reports them, they are read from the manifests."""
     from mirror.push.client import RegistryClient, RegistryError
     from mirror.push.variants import platforms
 

@@ -32,7 +32,7 @@ COPY_FACTOR_MAX: Final = 4
 COPY_BYTES_MIN: Final = 16_000_000
 NAMES_SHOWN_MAX: Final = 10
 NAMING_TRIES_MAX: Final = 10
-"""How often an image is given its tag while other clients move that tag."""
+"""The maximum number of attempts to tag an image while other clients move the same tag."""
 UNNAMED: Final = "unnamed"
 """The repository of images that have no name in their archive."""
 
@@ -111,7 +111,7 @@ def _guard() -> DiskGuard:
 
 
 def _local_prefix(agent: str) -> tuple[str, bool]:
-    """What makes a pushed name work without containerd ("" with containerd), and whether this machine needs it.
+    """The prefix that makes pushed names work without containerd ("" with it), and whether this machine needs it.
 
     Only containerd can be configured for a registry that is not in the DNS. `install` prefers it as the store.
     """
@@ -121,7 +121,7 @@ def _local_prefix(agent: str) -> tuple[str, bool]:
 
 
 class _Selection:
-    """Says whether --image selects a name, a tag or a digest of an archive."""
+    """Decides whether --image selects a name, a tag or a digest of an archive."""
 
     def __init__(self, wanted: Sequence[str]) -> None:
         self._wanted = wanted
@@ -158,7 +158,10 @@ def _without_digest(name: str) -> str:
 def _names(
     images: Sequence[Image], chosen: str | None, registries: Sequence[str], origins: dict[Name, tuple[str, Digest]]
 ) -> list[tuple[Image, Name]]:
-    """Each image with each name that it gets. `origins` remembers which name of an archive became which."""
+    """Pair each image with each name that it gets in the cluster.
+
+    `origins` records the archive's name and digest behind each of these names, to detect collisions.
+    """
     images = [each for each in images if each.names or each.subject is None] or images
     if not images:
         return []
@@ -172,7 +175,7 @@ def _names(
 
 
 def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tuple[str, Digest]]) -> Iterator[Name]:
-    """The names that an image has in its archive, in the cluster. A digest beside a tag is pinned separately."""
+    """The cluster names for an image's names in its archive. A digest next to a tag is pinned separately."""
     from mirror.push.catalog import Name
 
     if not image.names:
@@ -229,7 +232,7 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
 def _name_image(
     client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]
 ) -> tuple[Mapping[str, Any], Loaded]:
-    """Give an image its name. Also returns what the name meant before.
+    """Tag an image. Returns the name's previous entry in the list of pushed images, and the result.
 
     Another load may add its platform to the tag at the same time. The agent refuses the later of the two. If two agents
     accept both, one load then finds the other's image under the tag. Either way that load merges again.
@@ -255,7 +258,7 @@ def _listed(view: Mapping[str, Any], name: Name) -> Mapping[str, Any]:
 
 
 def _changes(image: Image, loaded: Loaded, earlier: Mapping[str, Any], now: float) -> Iterator[str]:
-    """What happened to the digest, and to the name's earlier image."""
+    """Messages about changes to the image's digest, and about the image that had the name before."""
     lacking = platforms_text(each for each in image.missing if each not in loaded.platforms)
     if not image.has_own_digest:
         yield "the digest is new, because this format of `docker save` has no manifests"

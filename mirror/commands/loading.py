@@ -1,4 +1,4 @@
-"""Shortens the start: imports run without garbage collection, and skip the parts of libraries that no agent uses."""
+"""Speeds up the start: imports run without garbage collection, and skip the parts of libraries that no agent uses."""
 
 from __future__ import annotations
 
@@ -25,21 +25,24 @@ def quick_loading(part: str = "") -> Iterator[None]:
     try:
         yield
     finally:
-        gc.freeze()  # else it would all be looked at now
+        gc.freeze()  # otherwise the next collection would scan all of it
         if collecting:
             gc.enable()
 
 
 def defer_libraries() -> None:
-    """As a whole these bring a command line, process supervisors, and an HTTP server and client of their own."""
+    """Defer two packages whose `__init__` imports a command line, process supervisors, and an HTTP server and
+    client.
+    """
     defer_package("uvicorn", Config="uvicorn.config")
     defer_package("prometheus_client")
 
 
 def defer_package(name: str, **modules: str) -> None:
-    """Let a package's modules be imported without its `__init__`, which runs when one of its own names is asked for.
+    """Make a package's modules importable without running its `__init__`, until one of its own names is accessed.
 
-    For packages whose `__init__` only gathers names. `modules` says where some of them are, which need not run it.
+    This suits packages whose `__init__` only re-exports names. `modules` maps names to the modules that define them, so
+    that accessing those does not run it either.
     """
     spec = None if name in sys.modules else find_spec(name)
     if spec is None or (loader := spec.loader) is None:
@@ -50,11 +53,11 @@ def defer_package(name: str, **modules: str) -> None:
         if attribute in modules:
             return getattr(import_module(modules[attribute]), attribute)
         if find_spec(f"{name}.{attribute}") is not None:
-            raise AttributeError(attribute)  # `from package import module` imports it then
+            raise AttributeError(attribute)  # `from package import module` then imports it
         del vars(package)["__getattr__"]
         try:
             loader.exec_module(package)
-        except BaseException:  # no file descriptor is left, say: the next one tries again
+        except BaseException:  # for example out of file descriptors; the next access tries again
             vars(package)["__getattr__"] = load
             raise
         return getattr(package, attribute)

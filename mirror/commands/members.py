@@ -27,7 +27,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def member_lines(members: list[dict[str, Any]]) -> Iterator[str]:
-    """Members (`mirror.admin.api.views.Views.members`) in lines for people."""
+    """Format the result of `mirror.admin.api.views.Views.members` as a table."""
     rows = [
         [
             printable(each["name"]) + "*" * each["me"] + " (job agent)" * each.get("jobs", False),

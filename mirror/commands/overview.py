@@ -1,4 +1,4 @@
-"""What `--help` says beyond each command's own text: the commands by task, and examples of the everyday ones."""
+"""The parts of `--help` that no single command declares: the list of commands by task, and examples."""
 
 from __future__ import annotations
 

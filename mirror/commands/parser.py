@@ -1,4 +1,4 @@
-"""The parser of the command line: what is wrong in one line, with the command or flag that was probably meant."""
+"""An argument parser with short error messages that suggest the intended command or flag."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Parser(argparse.ArgumentParser):
-    """`commands` are the names of its commands, if it has any; each gets a parser of this class."""
+    """The parser of the program and of each command. Only the program's has `commands` and `summaries`."""
 
     commands: Collection[str] = ()
     summaries: Mapping[str, str] | None = None
@@ -32,7 +32,7 @@ class Parser(argparse.ArgumentParser):
         return super().format_help() + (examples and f"\nexamples:\n{examples}")
 
     def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> Any:  # type: ignore[override]
-        """Parse, and end the program for what is not known."""
+        """Parse the arguments, and exit if a command, flag or argument is unknown."""
         words = sys.argv[1:] if args is None else list(args)
         if self.commands and words and not words[0].startswith("-") and words[0] not in self.commands:
             self.error(f"unknown command {words[0]!r}{question(words[0], self.commands)}")
@@ -47,7 +47,7 @@ class Parser(argparse.ArgumentParser):
         return options, unknown
 
     def error(self, message: str) -> NoReturn:
-        """End the program; the usage of `serve` alone would fill the screen."""
+        """Exit with a short message. argparse would print the usage, which for `serve` fills the screen."""
         self.exit(2, f"{self.prog}: {message}\nSee `{self.prog} --help`.\n")
 
 

@@ -103,7 +103,7 @@ def _proof(options: argparse.Namespace) -> Callable[[str, str], Mapping[str, str
 
 
 def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any]:
-    """Follow it to its end, with a progress bar on a terminal."""
+    """Wait until the rollout ends, with a progress bar on a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
@@ -121,11 +121,11 @@ def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any
 
 
 def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) -> dict[str, Any]:
-    """The present state of a rollout. An agent that has restarted has forgotten it, and is given the command again."""
-    patience = min(until, time.monotonic() + RESTART_S_MAX)
+    """The current state of a rollout. If the agent has restarted and forgotten it, the command is sent again."""
+    deadline = min(until, time.monotonic() + RESTART_S_MAX)
     nodes = {node["name"] for node in rollout["nodes"]}
     while True:
-        is_over = time.monotonic() >= patience
+        is_over = time.monotonic() >= deadline
         try:
             for each in ask_agent(options.agent, "prefetch", rollouts="")["rollouts"]:
                 if each["started_at"] == rollout["started_at"]:
@@ -149,7 +149,7 @@ def _with_lost(rollout: dict[str, Any], before: Mapping[str, Any]) -> dict[str, 
 
 
 def share(nodes: Sequence[Mapping[str, Any]]) -> float:
-    """How much is done, 0 to 1: each node counts as much as any other."""
+    """The overall progress from 0 to 1, with the same weight for every node."""
     shares = [
         1.0 if node["state"] in ENDED else node["bytes_done"] / node["bytes_total"] if node["bytes_total"] else 0.0
         for node in nodes
@@ -158,13 +158,13 @@ def share(nodes: Sequence[Mapping[str, Any]]) -> float:
 
 
 def progress_text(nodes: Sequence[Mapping[str, Any]]) -> str:
-    """The same in words."""
+    """The number of nodes that have finished, and the bytes fetched so far."""
     ended = sum(node["state"] in ENDED for node in nodes)
     return f"{ended} of {len(nodes)} nodes, {size_text(sum(node['bytes_done'] for node in nodes))}"
 
 
 def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
-    """What became of a rollout; nodes that are well are only counted."""
+    """Summarize a rollout. Only nodes that failed or were late are listed by name."""
     nodes = rollout["nodes"]
     done = [node for node in nodes if node["state"] == "done"]
     pulled = [node for node in done if not node["present"]]
@@ -177,13 +177,13 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
     for node in nodes:
         if node["state"] in {"failed", "late"}:
             yield printable(f"{node['name']}: {node['state']}: {node['reason']}")
-    if going_on := sum(node["state"] not in ENDED for node in nodes):
-        told = "1 node was asked" if going_on == 1 else f"{going_on} nodes were asked"
-        yield f"{told}; `skvaller prefetch` shows the progress"
+    if running := sum(node["state"] not in ENDED for node in nodes):
+        asked = "1 node was asked" if running == 1 else f"{running} nodes were asked"
+        yield f"{asked}; `skvaller prefetch` shows the progress"
 
 
 def overview_lines(view: Mapping[str, Any]) -> Iterator[str]:
-    """What nodes fetch ahead now, or did lately."""
+    """Format the current and recent prefetch jobs of all nodes as a table."""
     rows = list(node_rows(view))
     if not rows:
         yield "no node is prefetching, or has prefetched recently"
@@ -192,14 +192,14 @@ def overview_lines(view: Mapping[str, Any]) -> Iterator[str]:
 
 
 def node_rows(view: Mapping[str, Any], *, only_open: bool = False) -> Iterator[list[str]]:
-    """Node, image, state and progress, this node's first; `only_open`: of what has not ended well."""
+    """Rows of node, image, state and progress, starting with this node. `only_open` omits successful jobs."""
     for node in [{"name": "this node", "images": view.get("here", ())}, *view.get("nodes", ())]:
         for each in node["images"]:
             if not (only_open and each["state"] in {"present", "done"}):
-                yield [node["name"], each["image"], each["state"], _how_far(each)]
+                yield [node["name"], each["image"], each["state"], _job_progress(each)]
 
 
-def _how_far(image: Mapping[str, Any]) -> str:
+def _job_progress(image: Mapping[str, Any]) -> str:
     if image["state"] == "done":
         return f"in {image['seconds']:.1f} s"
     if image["reason"]:

@@ -1,4 +1,4 @@
-"""The commands for images in the cluster without a registry, and `skvaller token` among them."""
+"""Declares the commands for pushed images, and implements `skvaller token`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the commands for pushed images share: the agent's list, the push token, and names in the cluster."""
+"""Helpers for the commands that handle pushed images: listing them, finding the push token, and mapping names."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def push_client(options: argparse.Namespace) -> RegistryClient:
 
 
 def push_token(options: argparse.Namespace) -> str:
-    """The token of --secret-file, of the environment, or of this machine's secret, in that order."""
+    """The push token from --secret-file, the environment or this machine's secret, in that order."""
     from mirror.push.token import PushTokens
 
     if options.secret_file is None and (token := environment_token()):
@@ -69,7 +69,7 @@ def push_token(options: argparse.Namespace) -> str:
 
 
 def cluster_name(text: str, registries: Sequence[str]) -> Name:
-    """An image's name in the cluster. It keeps its registry if that takes pushes, and otherwise gets the first one."""
+    """An image's name in the cluster. If its registry is not in `registries`, it moves to the first of them."""
     from mirror.push.catalog import Name
 
     repository, reference = parse_image_name(text)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mirror.push.client import RegistryClient
 
 REMOVALS_AT_ONCE: Final = 64
-"""Most of a removal is a wait for gossip."""
+"""Removals run in parallel, because each mostly waits for gossip."""
 _WILDCARD: Final = re.compile(r"[*?]")
 
 
@@ -73,7 +73,7 @@ def _remove(options: argparse.Namespace) -> int:
         print("no pushed image matches; see `skvaller images`", file=sys.stderr)
     for line in _skipped(view, words, names, options.older_than):
         print(printable(line), file=sys.stderr)
-    meant = _meant(view)
+    meant = _affected_images(view)
     for name in names:
         for each in (each for each in meant.get(name, ()) if each.get("in_use")):
             outcome = f"new pods can pull it only as {name.repository}@{each['digest']}, until it is unused"
@@ -90,7 +90,7 @@ def _remove(options: argparse.Namespace) -> int:
 
 
 def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Name, Sequence[Any]]) -> None:
-    """Images go before referrers, so that a failure leaves none unsigned. No removal starts after a failure."""
+    """Remove images before their referrers, so that a failure leaves none unsigned. Stop after the first failure."""
     from concurrent.futures import ThreadPoolExecutor
 
     from mirror.push.client import RegistryError
@@ -104,7 +104,7 @@ def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Na
         try:
             client.remove(name)
         except RegistryError as error:
-            if not (name in meant and error.status == 404):  # a listed referrer has gone with its subject
+            if not (name in meant and error.status == 404):  # a listed referrer was removed with its subject
                 failures.append(error)
                 return False
         return True
@@ -128,7 +128,7 @@ def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Na
 def _skipped(
     view: Mapping[str, Any], words: Sequence[str], names: Sequence[Name], older_than_s: int | None
 ) -> Iterator[str]:
-    """Says which names a pattern leaves only because it does not name their registry."""
+    """Messages about the images that a pattern skips only because it does not name their registry."""
     for registry in sorted({each["name"].partition("/")[0] for each in view["images"]} - {view["registries"][0]}):
         for pattern in (f"{registry}/{each}" for each in words if _WILDCARD.search(each)):
             if count := len(set(select_names(view, [pattern], [], older_than_s)).difference(names)):
@@ -138,7 +138,7 @@ def _skipped(
 def select_names(
     view: Mapping[str, Any], words: Sequence[str], repositories: Sequence[str], older_than_s: int | None
 ) -> list[Name]:
-    """The names to remove. `words` are names and patterns."""
+    """Select pushed images by names and patterns (`words`), by repository, and by age."""
     from mirror.push.catalog import Name
     from mirror.push.saving import subject_of
 
@@ -155,19 +155,19 @@ def select_names(
         or any(_matches(name, each, view["registries"]) for each in patterns)
     ]
     if older_than_s is not None:
-        # A referrer is as old as its subject, and goes with that.
+        # A referrer counts as being as old as its subject, and is removed with it.
         before = view["now"] - older_than_s
         kept = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
         old = {name for name, each in listed.items() if each["pushed_at"] <= before} - kept
         named, chosen = [], [name for name in (*named, *chosen) if name in old]
-    # Removing a digest removes its tags too, so a digest that only matched stays while one of them stays.
+    # Removing a digest removes its tags too. So keep a digest that only matched a pattern if one of its tags stays.
     staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *chosen}}
     chosen = [name for name in chosen if (name.repository, str(name.reference)) not in staying]
     return list(dict.fromkeys([*named, *chosen]))
 
 
 def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:
-    """A pattern without a tag is one for repositories. Without a registry it applies to short names only."""
+    """Whether a name matches. A pattern without a tag matches repositories, and one without a registry short names."""
     full, *short = _repository_texts(name, registries)
     first, slash, _ = pattern.partition("/")
     has_reference = "@" in pattern or ":" in pattern.rpartition("/")[2]
@@ -179,15 +179,15 @@ def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:
 
 
 def _repository_texts(name: Name, registries: Sequence[str]) -> list[str]:
-    """A repository's full name, and then the short ones that mean it."""
+    """A repository's full name, followed by the short names that refer to it."""
     repository = name.repository
     short = {repository.name, repository.name.removeprefix("library/") if repository.registry == DOCKER_HUB else ""}
     meant = (each for each in sorted(short) if each and cluster_name(each, registries).repository == repository)
     return [str(repository), *meant]
 
 
-def _meant(view: Mapping[str, Any]) -> dict[Name, list[Mapping[str, Any]]]:
-    """For each tag and digest, the listed images that its removal removes."""
+def _affected_images(view: Mapping[str, Any]) -> dict[Name, list[Mapping[str, Any]]]:
+    """For each tag and digest, the listed images that removing it would remove."""
     from mirror.push.catalog import Name
 
     meant: dict[Name, list[Mapping[str, Any]]] = {}

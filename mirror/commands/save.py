@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Name
 
 LINKS_MAX: Final = 40
-"""As in Linux, which reports a loop beyond that."""
+"""The maximum length of a chain of symbolic links, as in Linux."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -62,7 +62,7 @@ def _save(options: argparse.Namespace) -> int:
 
 
 def _select(text: str, view: Mapping[str, Any]) -> list[Name]:
-    """The names that an argument means. A pattern covers all registries, so that a backup misses nothing."""
+    """The names that an argument selects. A pattern covers all registries, so that a backup misses nothing."""
     if not {"*", "?"} & set(text):
         return [listed_name(text, view)]
     registries = {each["name"].partition("/")[0] for each in view["images"]}
@@ -88,7 +88,7 @@ def _output(path: Path | None) -> Iterator[IO[bytes]]:
 
 
 def _is_descriptor(path: Path) -> bool:
-    """Whether a path such as /dev/stdout leads to an open file. Its reader would not see a file that replaces it."""
+    """Whether a path such as /dev/stdout refers to an open file. Its reader would not see a file that replaces it."""
     return any(each.parent.resolve() == Path("/dev/fd").resolve() for each in _links(path))
 
 
@@ -102,7 +102,7 @@ def _links(path: Path) -> list[Path]:
 
 @contextmanager
 def _replacing(path: Path) -> Iterator[IO[bytes]]:
-    """A new file that takes the place, the owner and the mode of `path` if the block succeeds."""
+    """Yield a new file that replaces `path`, with the same owner and mode, if the block succeeds."""
     old = path.stat() if os.path.lexists(path) else None
     unfinished = path.with_name(f"{path.name}.{os.urandom(4).hex()}.part")
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if old else 0o666)

@@ -1,4 +1,4 @@
-"""`skvaller schema`: what can stand in the configuration file."""
+"""`skvaller schema`: print the JSON schema of the settings file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`skvaller secret`: the cluster secret of a Kubernetes Secret, written there first if nobody has."""
+"""`skvaller secret`: copy the cluster secret from a Kubernetes Secret to a file, creating it first if it is empty."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 TURN_S: Final = 2.0
-"""How often the Kubernetes API is tried."""
+"""The time between attempts to reach the Kubernetes API."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -38,7 +38,7 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
     secret = asyncio.run(_until_done(KubernetesApi(os.environ), options.name, options.key))
-    options.output.unlink(missing_ok=True)  # of a pod that was restarted
+    options.output.unlink(missing_ok=True)  # left over if the pod was restarted
     with os.fdopen(os.open(options.output, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "wb") as file:
         file.write(secret)
     return 0
@@ -49,19 +49,22 @@ async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
 
     from mirror.p2p.discovery.kubernetes import ApiError
 
-    said = ""
+    last_error = ""
     while True:
         try:
             return await read_or_make(api, name, key)
         except ApiError as error:
-            if str(error) != said:
-                said = str(error)
+            if str(error) != last_error:
+                last_error = str(error)
                 complain(f"{error}; retrying every {TURN_S:.0f} s")
         await asyncio.sleep(TURN_S)
 
 
 async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:
-    """The secret, as text; the same for all who ask. Raises `mirror.p2p.discovery.kubernetes.ApiError`."""
+    """Read the secret, or create it. Concurrent callers all get the same one.
+
+    Raises `mirror.p2p.discovery.kubernetes.ApiError`.
+    """
     import base64
     import secrets
 
@@ -75,7 +78,7 @@ async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:
             return base64.b64decode(data[key])
         made = base64.b64encode(base64.b64encode(secrets.token_bytes(32)) + b"\n").decode()
         try:
-            # With the resourceVersion that was read: it fails when somebody else wrote in between.
+            # The document has the resourceVersion that was read, so this fails if another pod wrote in between.
             await api.call("PUT", path, document | {"data": data | {key: made}})
         except ConflictError:
             continue

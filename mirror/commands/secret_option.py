@@ -51,9 +51,9 @@ def environment_token() -> str:
 
 
 def make_proof(agent: str, secret_file: Path | None) -> Callable[[str, str], Mapping[str, str]] | None:
-    """Makes the header that proves that the user can read the cluster secret; None if the user cannot.
+    """Return a function that signs a command with the cluster secret, or None if the user cannot read the secret.
 
-    Raises `AgentError`.
+    Raises `AgentError` if `secret_file` is passed and cannot be used.
     """
     try:
         secret = find_secret(secret_file)

@@ -1,6 +1,6 @@
-"""`skvaller simulate`: how would a cluster of this size behave?
+"""`skvaller simulate`: show how a cluster of a given size would behave.
 
-Here are its flags, its progress and its printing; what is played is the business of `gossip.planning`.
+This module has the flags, the progress display and the output. The simulation itself is in `gossip.planning`.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def _run(options: argparse.Namespace) -> int:
     run = begin(scenario)
     code = 0
     try:
-        _play(run, scenario)
+        _simulate(run, scenario)
     except KeyboardInterrupt:
         print("\nstopped early: the report covers the time simulated so far", file=sys.stderr)
         code = INTERRUPTED
@@ -192,7 +192,7 @@ def _whole(nodes: float) -> int:
     return int(nodes)
 
 
-def _play(run: Run, scenario: Scenario) -> None:
+def _simulate(run: Run, scenario: Scenario) -> None:
     from gossip.planning.estimate import estimate
 
     work = estimate(scenario)
@@ -203,8 +203,10 @@ def _play(run: Run, scenario: Scenario) -> None:
 
 
 class _Progress:
-    """How far it is, and how long it will take: on a terminal one line that changes, in a file a line from time to
-    time. At first that is what it took on another machine."""
+    """Shows the progress and the remaining time: on one changing line on a terminal, otherwise on occasional lines.
+
+    The first estimate is based on timings from another machine.
+    """
 
     def __init__(self, stream: TextIO, total: float) -> None:
         self._stream = stream
@@ -215,7 +217,7 @@ class _Progress:
         print(f"this may take {_duration(total)}", file=stream, flush=True)
 
     def show(self, what: str, done: float) -> None:
-        """So much of the work is done."""
+        """Show that `done` of the total work is finished, unless the last update was too recent."""
         now = time.monotonic()
         if now < self._next_at:
             return
@@ -225,7 +227,7 @@ class _Progress:
         print(f"\r{line:<60}" if self._live else line, end="" if self._live else "\n", file=self._stream, flush=True)
 
     def close(self) -> None:
-        """All is done."""
+        """Clear the progress line."""
         if self._live:
             print(f"\r{'':<60}\r", end="", file=self._stream, flush=True)
 
@@ -235,7 +237,7 @@ def _duration(seconds: float) -> str:
 
 
 def _numbers(count: int) -> Callable[[str], Sequence[float]]:
-    """A reader of `AT:FOR:...`: so many numbers, none below 0."""
+    """A parser for `count` non-negative numbers separated by colons, as in `AT:FOR:NODES`."""
 
     def read(text: str) -> Sequence[float]:
         try:

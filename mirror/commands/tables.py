@@ -1,4 +1,4 @@
-"""What commands print: aligned columns, coloured on a terminal and nowhere else."""
+"""Formats the output of commands: tables, counts, sizes and durations. Colour is used only on a terminal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _COLOURS: Final = {"alive": "32", "suspect": "33", "down": "31", "left": "2"}
 
 
 def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """A table as lines; columns whose heading ends in a blank are aligned to the right."""
+    """Format a table. A column is aligned to the right if its heading ends in a space."""
     cells = [[heading.strip() for heading in headings], *rows]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
@@ -38,7 +38,7 @@ def count_text(count: int, noun: str) -> str:
 
 
 def duration_text(seconds: float) -> str:
-    """A duration for people: 3 d 4 h, 5 min 2 s."""
+    """A duration in its two largest units: 3 d 4 h, 5 min 2 s."""
     whole = int(seconds)
     days, hours, minutes = whole // 86400, whole // 3600 % 24, whole // 60 % 60
     if days:
@@ -49,5 +49,5 @@ def duration_text(seconds: float) -> str:
 
 
 def printable(text: str) -> str:
-    """A text that others chose, safe for a terminal."""
+    """Replace control characters in untrusted text, so that it is safe to print on a terminal."""
     return "".join(character if character.isprintable() else "?" for character in text)

@@ -1,4 +1,4 @@
-"""`skvaller top`: what this machine's agent does, as it happens."""
+"""`skvaller top`: a live view of the agent's status, transfers and recent pulls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ INTERVAL_S: Final = 1.0
 PULLS_SHOWN: Final = 12
 PREFETCHES_SHOWN: Final = 8
 SLOW_S: Final = 1.0
-"""Of an answer that took longer it is told who was waited for."""
+"""For a response that took at least this long, the line says where the time went."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -68,12 +68,12 @@ def _ask(agent: str) -> dict[str, Any]:
     view = {question: ask_agent(agent, question) for question in questions} | {"image_counts": image_counts(agent)}
     try:
         return view | {"prefetch": ask_agent(agent, "prefetch")}
-    except AgentError:  # one of an earlier release
+    except AgentError:  # an agent of an earlier release
         return view
 
 
 def top_lines(view: dict[str, Any]) -> Iterator[str]:
-    """Status, transfers and the last pulls in lines for people."""
+    """Format the status, the transfers, the open prefetch jobs and the latest pulls."""
     yield from status_lines(view["status"], view.get("image_counts"))
     yield ""
     yield from transfer_lines(view["transfers"])
@@ -92,7 +92,7 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _wait_text(pull: dict[str, Any]) -> str:
-    """Who held up a slow answer for most of its time, if anybody did; the network between counts as theirs."""
+    """Which side a slow response waited for, if that took most of its time. Network delays count towards that side."""
     duration_s, source_s = pull["duration_s"], pull.get("source_s")
     if duration_s < SLOW_S or source_s is None:
         return ""

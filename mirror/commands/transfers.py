@@ -1,4 +1,4 @@
-"""`skvaller transfers`: what moves through this machine's agent now."""
+"""`skvaller transfers`: list the uploads and downloads in progress on this node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
-    """Transfers (`mirror.admin.api.views.Views.transfers`) in lines for people."""
+    """Format the result of `mirror.admin.api.views.Views.transfers` as tables."""
     answers, fetching = transfers["answers"], transfers["fetching"]
     if not answers and not fetching:
         yield "no transfers"
@@ -61,5 +61,5 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
 
 
 def progress_text(done: int, size: int | None) -> str:
-    """How far something is: 12.0 of 31.4 MB (38 %)."""
+    """Progress as text: 12.0 MB of 31.4 MB (38%)."""
     return f"{size_text(done)} of {size_text(size)} ({done / size:.0%})" if size else size_text(done)

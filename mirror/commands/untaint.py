@@ -1,4 +1,4 @@
-"""`skvaller untaint`: take a start-up taint off this node once its agent answers, or once its images are there."""
+"""`skvaller untaint`: remove a startup taint from this node once its agent responds, or has prefetched its images."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 TURN_S: Final = 2.0
-"""How often the agent and the Kubernetes API are tried."""
+"""The time between attempts to reach the agent and the Kubernetes API."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -51,7 +51,7 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
     api = KubernetesApi(os.environ)
-    is_ready = partial(_is_warm if options.prefetched else _answers, options.mirror)
+    is_ready = partial(_is_warm if options.prefetched else _is_up, options.mirror)
     return asyncio.run(_until_done(api, options.node, options.taint, is_ready))
 
 
@@ -60,7 +60,7 @@ async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Calla
 
     from mirror.p2p.discovery.kubernetes import ApiError
 
-    said = ""
+    last_error = ""
     while True:
         try:
             if await is_ready():
@@ -68,27 +68,27 @@ async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Calla
                 print(f"taint {taint} of node {node}: {'removed' if removed else 'not there'}")
                 return 0
         except ApiError as error:
-            if str(error) != said:
-                said = str(error)
+            if str(error) != last_error:
+                last_error = str(error)
                 complain(f"{error}; retrying every {TURN_S:.0f} s")
         await asyncio.sleep(TURN_S)
 
 
-async def _answers(mirror: str) -> bool:
-    """Whether the agent answers pulls."""
+async def _is_up(mirror: str) -> bool:
+    """Whether the agent accepts pulls."""
     return (await _get(f"{mirror}/v2/"))[0] == 200
 
 
 async def _is_warm(mirror: str) -> bool:
-    """The same, and whether the node has its images; an agent of an earlier release fetches none."""
+    """Whether the agent has prefetched the images for a new node. An agent too old to prefetch only has to respond."""
     status, body = await _get(f"{mirror}/-/prefetch?here")
     if status == 404:
-        return await _answers(mirror)
+        return await _is_up(mirror)
     return status == 200 and bool(json.loads(body)["joined"])
 
 
 async def _get(url: str) -> tuple[int, bytes]:
-    """The status and body of an answer; 0 without one."""
+    """The status and body of a GET. The status is 0 if there was no response."""
     import aiohttp
 
     from mirror.core.content.aiohttp_response import CLIENT_ERRORS
@@ -102,8 +102,9 @@ async def _get(url: str) -> tuple[int, bytes]:
 
 
 async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
-    """Remove the taints with that key; tells whether there was one. Raises
-    `mirror.p2p.discovery.kubernetes.ApiError`.
+    """Remove the taints with this key, and return whether there were any.
+
+    Raises `mirror.p2p.discovery.kubernetes.ApiError`.
     """
     path = f"/api/v1/nodes/{node}"
     document = await api.call("GET", path)
@@ -112,7 +113,7 @@ async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
     if len(left) == len(taints):
         return False
     patch = [
-        # Nothing is written when somebody else wrote in between.
+        # The patch fails if another client has changed the node since it was read.
         {"op": "test", "path": "/metadata/resourceVersion", "value": document["metadata"]["resourceVersion"]},
         {"op": "replace", "path": "/spec/taints", "value": left},
     ]

@@ -1,4 +1,4 @@
-# Tests of the alert rules, for `promtool test rules`: each fires on what it is meant for, and not on what is usual.
+# Tests of the alert rules, for `promtool test rules`: each fires on its fault, and not in normal operation.
 rule_files:
   - ../../k8s/chart/alerts/skvaller.yaml
 evaluation_interval: 1m
@@ -49,7 +49,7 @@ tests:
           - value: 0
 
   - interval: 1m
-    name: a node that gets images and never asks its agent bypasses it, and none that asks, restarted or has nothing new
+    name: a node that gets images without its agent fires the bypass alert, unlike one that uses it, restarted or is idle
     input_series:
       - series: skvaller_build_info{instance="bypasses"}
         values: 1x150
@@ -100,7 +100,7 @@ tests:
               description: *bypassed
 
   - interval: 1m
-    name: a lone agent, the only one, misses nobody
+    name: the only agent of a cluster fires no alert about missing members
     input_series:
       - series: skvaller_build_info{instance="a"}
         values: 1x30
@@ -186,7 +186,7 @@ tests:
           - {labels: '{alertname="SkvallerRegistryRateLimited", registry="hub"}', value: 1}
 
   - interval: 1m
-    name: everything at once
+    name: many faults at once fire their alerts
     input_series:
       - series: skvaller_build_info{instance="a"}
         values: 1x90

@@ -14,7 +14,7 @@ RUNS = {
 PULLS = {120: 1, 300: 1, 400: 25, 595: 1, 700: 1}
 """When all nodes pull an image, and for how many minutes. Nobody pulls in the second half of the day."""
 TARGET_MINUTES = 5
-"""For so long before its agent starts and after it is gone, a node is a scrape target."""
+"""A node is a scrape target for this long before its agent starts, and after it has stopped."""
 CLIENT = 'face="client",source="peer",registry="r"'
 ADDED = ("skvaller_store_events_total", 'event="ContentAdded"')
 

@@ -40,7 +40,7 @@ class Prometheus:
         return [(each["metric"], float(each["value"][1])) for each in results]
 
     async def scraped(self, agents):
-        """Wait for a new scrape of all targets, in which so many agents were up."""
+        """Wait for a new scrape of all targets in which `agents` of them were up."""
         query = f"sum(up) == {agents} and min(timestamp(up)) > {time.time()}"
 
         async def is_done():
@@ -88,7 +88,7 @@ def _rows(panel, results):
 
 @asynccontextmanager
 async def prometheus(directory, targets):
-    """It scrapes once a second. Another one in the same directory continues with the same data."""
+    """Run a Prometheus that scrapes once a second. A later one in the same directory continues with its data."""
     require("prometheus")
     directory.mkdir(exist_ok=True)
     shutil.copy(RULES, directory)

@@ -1,4 +1,4 @@
-"""The dashboard that is checked in is that of its code; the alert rules do what they say, as promtool sees them."""
+"""The checked-in dashboard matches its generator, and the alert rules pass their promtool tests."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_the_dashboard_is_that_of_its_code() -> None:
+def test_the_dashboard_matches_its_generator() -> None:
     assert FILE.read_text() == dashboard(), "run `python -m k8s.dashboard`"
 
 
-def test_the_rules_are_rules() -> None:
+def test_the_alert_rules_are_valid() -> None:
     result = promtool("check", "rules", RULES)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_every_alert_fires_on_what_it_is_meant_for_and_not_on_what_is_usual() -> None:
+def test_every_alert_fires_on_its_fault_and_not_in_normal_operation() -> None:
     result = promtool("test", "rules", HERE / "alerts.yaml")
     assert result.returncode == 0, result.stdout + result.stderr
 

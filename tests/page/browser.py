@@ -1,4 +1,4 @@
-"""A real headless Chromium on the page, which notes whatever it should not do."""
+"""Opens the live page in a headless Chromium, and records errors and requests to other origins."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from playwright.async_api import Page
 
 CHROMIUM = "chromium"
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 SCREENS = ((1280, 860), (390, 844))
 SCHEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 DRAWN = "() => new Promise((drawn) => requestAnimationFrame(() => setTimeout(drawn, 50)))"
@@ -35,17 +35,17 @@ class Visit:
     complaints: list[str] = field(default_factory=list)
 
     async def text(self, selector: str) -> str:
-        """What an element says."""
+        """The text of an element."""
         return await self.page.inner_text(selector)
 
     async def until(self, expression: str) -> None:
         """Wait until a JavaScript expression holds. (The page's policy forbids what Playwright's own wait does.)"""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not await self.page.evaluate(expression):
                 await asyncio.sleep(0.05)
 
     async def look(self, directory: Path | None, name: str) -> None:
-        """See that the layout is right on a screen and on a phone, in both themes; take pictures if wanted."""
+        """Check the layout on a desktop and a phone screen, in both themes. Screenshots go to `directory`, if any."""
         size = self.page.viewport_size
         assert size is not None
         wrong = []
@@ -64,7 +64,7 @@ class Visit:
 
 @asynccontextmanager
 async def visiting(url: str, view: str = "", width: int = 1360, height: int = 860) -> AsyncIterator[Visit]:
-    """Open the page of the agent at `url`. At the end nothing may have been asked elsewhere, and nothing gone wrong."""
+    """Open the page of the agent at `url`. On exit, assert that it had no errors and contacted no other origin."""
     require(CHROMIUM)
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path="/usr/bin/chromium", chromium_sandbox=False)
@@ -73,7 +73,7 @@ async def visiting(url: str, view: str = "", width: int = 1360, height: int = 86
         page.on("request", lambda request: None if request.url.startswith(url) else visit.foreign.append(request.url))
         page.on("pageerror", lambda error: visit.complaints.append(str(error)))
         page.on("console", lambda message: visit.complaints.append(f"{message.text} {message.location}"))
-        page.set_default_timeout(PATIENCE_S * 1000)
+        page.set_default_timeout(TIMEOUT_S * 1000)
         try:
             await page.goto(f"{url}/-/#{view}")
             await visit.until("document.getElementById('tiles').children.length > 0")

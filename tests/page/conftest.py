@@ -1,4 +1,4 @@
-"""Where the pictures go."""
+"""The option that keeps screenshots of the page tests."""
 
 from __future__ import annotations
 
@@ -14,6 +14,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture
 def screenshots(pytestconfig: pytest.Config) -> Path | None:
-    """The directory for pictures; None when nobody wants them."""
+    """The directory for screenshots, or None if they are not kept."""
     directory = pytestconfig.getoption("screenshots")
     return Path(directory) if directory else None

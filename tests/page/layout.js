@@ -1,4 +1,4 @@
-// What is wrong with the layout as it is now, in sentences: for a person with eyes, nothing may be cut off or overlap.
+// Returns a message for each fault in the page's current layout: elements that are cut off or overlap.
 () => {
   const found = [];
   const root = document.documentElement;

@@ -1,6 +1,6 @@
-"""The picture of a rollout in the README, made of a real one: ten agents fetch a new layer at the same moment.
+"""Draws the README's picture from a real rollout, in which ten agents fetch a new layer at the same moment.
 
-`python -m tests.page.rollout` runs it and writes the picture, an SVG that moves by style sheets alone.
+`python -m tests.page.rollout` runs the rollout and writes the picture, an SVG that is animated by CSS alone.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 
 FILE: Final = Path(__file__).parent.parent.parent / "docs" / "images" / "rollout.svg"
 STILL_FILE: Final = FILE.with_name("rollout-still.svg")
-"""The end of it, for those who want nothing to move: browsers do not tell that to a picture in a page."""
+"""The final frame, for users who prefer reduced motion. Browsers do not pass that preference to an embedded image."""
 NODES: Final = 10
 LAYER_BYTES: Final = 48 * 1024 * 1024
 PIECE_S: Final = 0.2
-"""So long the registry waits after each piece of at most 1 MB."""
+"""The registry's pause after each chunk of up to 1 MB."""
 SAMPLE_S: Final = 0.2
 
 LOOP_S: Final = 9
 MOVING: Final = 0.8
-"""The part of a loop in which the roll-out plays; then its end is seen."""
+"""The share of each loop that shows the rollout. The rest shows the final state."""
 STEPS: Final = 24
 WIDTH: Final = 800
 TILE: Final = (74, 40)
@@ -66,12 +66,12 @@ REDUCED: Final = "@media (prefers-reduced-motion: reduce) { * { animation: none 
 
 @dataclass
 class Rollout:
-    """Who gave the layer to whom ("" is the registry), and how much of it each node had after each `SAMPLE_S`."""
+    """The source of each node ("" is the registry), and the share of the layer that it had after each `SAMPLE_S`."""
 
     givers: dict[str, str] = field(default_factory=dict)
     shares: dict[str, list[float]] = field(default_factory=dict)
     registry_copies: float = 0.0
-    """How often the registry gave the layer."""
+    """How many copies of the layer the registry sent."""
 
 
 async def play(directory: Path) -> Rollout:
@@ -91,12 +91,12 @@ async def play(directory: Path) -> Rollout:
         asyncio.TaskGroup() as tasks,
     ):
         pulls = [tasks.create_task(_read(session, agent, digest, got)) for agent in agents]
-        looking = tasks.create_task(_see_givers(session, agents[0], digest, rollout.givers))
+        recording = tasks.create_task(_record_sources(session, agents[0], digest, rollout.givers))
         while not all(pull.done() for pull in pulls):
             for name, size in got.items():
                 rollout.shares[name].append(size / LAYER_BYTES)
             await asyncio.sleep(SAMPLE_S)
-        looking.cancel()
+        recording.cancel()
         rollout.registry_copies = sum(metrics.client_bytes().values()) / LAYER_BYTES
     return rollout
 
@@ -108,7 +108,7 @@ async def _read(session: aiohttp.ClientSession, agent: Agent, digest: str, got: 
             got[agent.name] += len(chunk)
 
 
-async def _see_givers(session: aiohttp.ClientSession, agent: Agent, digest: str, givers: dict[str, str]) -> None:
+async def _record_sources(session: aiohttp.ClientSession, agent: Agent, digest: str, givers: dict[str, str]) -> None:
     while True:
         async with session.get(f"{agent.url}/-/api/herd?digest={digest}&registry={REPOSITORY.registry}") as response:
             herd = await response.json()
@@ -117,7 +117,7 @@ async def _see_givers(session: aiohttp.ClientSession, agent: Agent, digest: str,
 
 
 def draw(rollout: Rollout, *, moves: bool = True) -> str:
-    """The picture: the chain of nodes, in which the bars fill as they did, or are full."""
+    """Draw the chain of nodes. With `moves` their bars fill as in the rollout; otherwise they are full."""
     places = _places(rollout.givers)
     height = round(max(y for _, y in places.values())) + 94
     first = next(rollout.shares[name] for name, giver in rollout.givers.items() if not giver)
@@ -183,7 +183,7 @@ def _edge(source: tuple[float, float], reader: tuple[float, float], name: str) -
 
 
 def _sampled(shares: Sequence[float]) -> Iterator[tuple[float, float]]:
-    """Points of a loop in percent, each with the share that there was then."""
+    """The keyframes of a loop: each position in percent, with the downloaded share at that time."""
     for step in range(STEPS + 1):
         place = min(len(shares) - 1, round(step * len(shares) / STEPS))
         yield 100 * MOVING * step / STEPS, 1.0 if step == STEPS else shares[place]
@@ -203,7 +203,7 @@ def _moves(name: str, points: str, more: str = "") -> str:
 
 
 async def main() -> None:
-    """Run it and write the picture."""
+    """Run the rollout and write both pictures."""
     began = time.monotonic()
     scene.START_TIMEOUT_S = 300.0  # ten interpreters on a busy machine
     with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,4 @@
-"""A registry that gives its bytes slowly, so that there is time to look at a herd, and a layer for it."""
+"""A throttled registry and a large layer, so that a download by many nodes lasts long enough to be observed."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 LARGE_BYTES = 16 * 1024
-"""What is smaller is given at once."""
+"""Smaller chunks are sent without a pause."""
 
 
 @dataclass(frozen=True)
 class Throttled:
-    """Middleware that waits after each piece of at most 1 MB.
+    """Middleware that pauses after each chunk of up to 1 MB.
 
     It does not offer ranges, because an agent would get around the limit with more connections.
     """

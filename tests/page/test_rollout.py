@@ -1,4 +1,4 @@
-"""The picture in the README is small, needs nothing else, and stands still for those who want that."""
+"""The README's picture is small and self-contained, and has a version without animation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BYTES_MAX = 100_000
 
 
 @pytest.mark.parametrize("file", [FILE, STILL_FILE])
-def test_the_pictures_in_the_readme_are_small_and_need_nothing_else(file: Path) -> None:
+def test_the_pictures_in_the_readme_are_small_and_self_contained(file: Path) -> None:
     text = file.read_text()
     assert f'="docs/images/{file.name}"' in README.read_text()
     assert len(text) < BYTES_MAX
@@ -24,7 +24,7 @@ def test_the_pictures_in_the_readme_are_small_and_need_nothing_else(file: Path) 
     assert ("animation:" in text) == (file is FILE)
 
 
-def test_names_in_the_picture_are_texts() -> None:
+def test_names_in_the_picture_are_escaped() -> None:
     name = "<script>&"
     drawn = draw(Rollout({name: "", "b": name}, {name: [0.0, 0.5], "b": [0.0, 0.2]}, 1.0))
     assert name in [each.text for each in ElementTree.fromstring(drawn).iter()]

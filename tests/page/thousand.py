@@ -1,6 +1,6 @@
-"""A simulated cluster of many nodes behind the real local API: members and content as a replica learns them.
+"""Serves the real local API and page for a simulated cluster of many nodes, whose state is put into one replica.
 
-`python -m tests.page.thousand` serves it, to look at.
+`python -m tests.page.thousand` serves it for viewing in a browser.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ EPOCH = Epoch(1, 1)
 NAME = "node-{:04}"
 TEAMS = "registry.example.com"
 SERVICES_EACH = 40
-"""So many of the services does a node run."""
+"""The number of services that each node runs."""
 
 
 def simulated_node(members: int, services: int = 0) -> Node:
-    """A node that learned of so many others, some of which are not well, and of the images that they have.
+    """A node that knows a cluster of `members` nodes and their images. A few of them are suspect, down or have left.
 
-    Beside the `IMAGES` there are so many services of teams, each on a few nodes.
+    Besides `IMAGES`, there are `services` further images, each on a few nodes.
     """
     rng = random.Random(1)
     node = Node(Config(name=NAME.format(0), zone=ZONES[0]), group_of=group_of)
@@ -70,14 +70,14 @@ def simulated_node(members: int, services: int = 0) -> Node:
     keys_of = {name: image_keys(name) for name in (*IMAGES, *names)}
     for number in range(1, members):
         name, zone = NAME.format(number), ZONES[number % len(ZONES)]
-        fate = rng.choices((Status.ALIVE, Status.SUSPECT, Status.DOWN, Status.LEFT), (970, 10, 15, 5))[0]
+        status = rng.choices((Status.ALIVE, Status.SUSPECT, Status.DOWN, Status.LEFT), (970, 10, 15, 5))[0]
         member = learn(node, name, zone, f"10.0.{number // 256}.{number % 256}")
         images = [image for place, image in enumerate(IMAGES) if rng.random() < 0.9 / (place + 1)]
         images += rng.sample(names, min(len(names), SERVICES_EACH))
         keys = sorted(key for image in images for key in keys_of[image])
         replica.set.apply(Snapshot(name, EPOCH, len(keys), tuple(enumerate(keys, 1))))
-        if fate is not Status.ALIVE:
-            replica.membership.learn(replace(member, status=fate), 0.0)
+        if status is not Status.ALIVE:
+            replica.membership.learn(replace(member, status=status), 0.0)
         replica.lookup.outdated(name)
     for key in image_keys(IMAGES[0]):
         node.add(key)
@@ -85,7 +85,7 @@ def simulated_node(members: int, services: int = 0) -> Node:
 
 
 def learn(node: Node, name: str, zone: str, address: str = "10.0.0.1") -> Member:
-    """Let a node know another one, which is not there."""
+    """Add a simulated member to a node's membership."""
     member = Member(name, EPOCH, address, 29992, 29993, zone)
     node._replica.membership.learn(member, 0.0)
     node._replica.lookup.outdated(name)
@@ -93,7 +93,7 @@ def learn(node: Node, name: str, zone: str, address: str = "10.0.0.1") -> Member
 
 
 def image_keys(image: str) -> list[bytes]:
-    """The elements of a node that has an image: its tag and some objects."""
+    """The index keys of a node that has an image: its tag and some objects."""
     repository, tag = parse_image_name(image)
     assert isinstance(tag, Tag)
     group = tag_group(repository, tag)
@@ -102,7 +102,7 @@ def image_keys(image: str) -> list[bytes]:
 
 
 async def answer(name: str, path: str) -> dict[str, Any]:
-    """What the members that are not there would answer: each gave its runtime 5 GB in 40 pulls."""
+    """The response of a simulated member. Each has served 5 GB to its runtime in 40 pulls."""
     await asyncio.sleep(0.002)
     if "image-sizes" in path:
         digests = parse_qs(urlsplit(path).query)["digest"]
@@ -111,7 +111,7 @@ async def answer(name: str, path: str) -> dict[str, Any]:
 
 
 def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp:
-    """The client face of that node, with its page."""
+    """The client listener's app of a simulated node, with its page."""
     node = simulated_node(members, services)
     settings = load({"name": node.me.name, "zone": ZONES[0], "layout_dir": str(directory)}, {}, None)
     metrics, journal = Metrics(ZONES[0]), Journal()
@@ -136,13 +136,13 @@ def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp
 
 @asynccontextmanager
 async def thousand(directory: Path, members: int = 1000, services: int = 0) -> AsyncIterator[str]:
-    """Serve it; gives its URL."""
+    """Serve a simulated agent, and yield its URL."""
     async with serving(simulated_agent(directory, members, services)) as url:
         yield url
 
 
 async def main() -> None:
-    """Serve it until the process is ended."""
+    """Serve a simulated agent until the process is stopped."""
     with tempfile.TemporaryDirectory() as directory:
         async with thousand(Path(directory), services=3000) as url:
             sys.stdout.write(f"{url}/-/\n")

@@ -1,1 +1,1 @@
-"""What an agent tells programs on its own machine."""
+"""The local HTTP API, through which the commands, the live page and scripts inspect and control an agent."""

@@ -1,4 +1,4 @@
-"""Who asks: the user whose process is at the other end of a connection from this machine, as Linux tells."""
+"""Finds the local user who sent a request, from the kernel's tables of TCP connections."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TABLES: Final = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 
 def read_caller(request: Request) -> str:
-    """`user 1000`; `somebody` where that cannot be found out. Blocks."""
+    """The caller for a log message, such as `user 1000` or `an unknown user`. Blocks."""
     client, server = request.scope.get("client"), request.scope.get("server")
     if client and server:
         for table in TABLES:

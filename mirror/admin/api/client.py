@@ -1,4 +1,4 @@
-"""Asks the agent of this machine through its local API (`mirror.admin.api.routes`): what commands are made with."""
+"""The client through which commands call the local API of this machine's agent (`mirror.admin.api.routes`)."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class AgentError(Exception):
-    """The agent did not answer, or answered no; says which and what to do."""
+    """The agent did not respond, or refused the request. The message says which, and what to do."""
 
 
 class NoAgentError(AgentError):
-    """Nobody answers there; `why` is in a few words."""
+    """No agent responds at the URL. `why` is the reason in a few words."""
 
     def __init__(self, message: str, why: str = "") -> None:
         super().__init__(message)
@@ -33,7 +33,7 @@ class NoAgentError(AgentError):
 
 
 def add_agent_option(parser: argparse.ArgumentParser) -> None:
-    """Declare `--agent`, the URL of the agent's client face."""
+    """Declare `--agent`, the URL of the agent's client port."""
     parser.add_argument(
         "--agent",
         type=_agent_url,
@@ -49,22 +49,23 @@ def _agent_url(text: str) -> str:
         address = urlsplit(text)
         if address.scheme == "http" and address.hostname and address.port != 0 and not address.path.strip("/"):
             return text
-    except ValueError:  # of the port
+    except ValueError:  # an invalid port
         pass
     raise argparse.ArgumentTypeError(f"{text!r} is not a URL such as http://127.0.0.1:29990")
 
 
 def ask_agent(url: str, question: str, **query: str) -> Any:
-    """The agent's answer, as JSON. Raises `AgentError`."""
+    """GET a route of the local API and return its JSON. Raises `AgentError`."""
     return _send("GET", url, f"/-/api/{question}", query, {})
 
 
 def control_agent(
     url: str, what: str, prove: Callable[[str, str], Mapping[str, str]] | None = None, **query: str
 ) -> Any:
-    """Have the agent do something (`mirror.admin.api.control`), or tell how it stands if there is nothing to do.
+    """POST a command to the agent (`mirror.admin.api.control`), or GET the current state if `query` is empty.
 
-    `prove` makes headers for a method and a path. The agent's answer, as JSON. Raises `AgentError`.
+    `prove` returns the authentication headers for a method and a path. Returns the response's JSON. Raises
+    `AgentError`.
     """
     method, path = "POST" if query else "GET", f"/-/{what}"
     return _send(method, url, path, query, prove(method, f"{path}?{urlencode(query)}") if prove and query else {})
@@ -72,7 +73,7 @@ def control_agent(
 
 def _send(method: str, url: str, path: str, query: Mapping[str, str], headers: Mapping[str, str]) -> Any:
     address = url.rstrip("/") + path + (f"?{urlencode(query)}" if query else "")
-    request = Request(address, method=method, headers=dict(headers))  # noqa: S310 - the user's own word for where
+    request = Request(address, method=method, headers=dict(headers))  # noqa: S310 - the user chose the URL
     opener = build_opener(ProxyHandler({}))  # an agent on loopback is never behind a proxy
     try:
         with opener.open(request, timeout=ANSWER_S_MAX) as response:

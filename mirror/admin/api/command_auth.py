@@ -1,7 +1,7 @@
-"""The proof that who sends a command to an agent can read the cluster secret, where the operator wants one.
+"""Proves that the sender of a command can read the cluster secret, without sending the secret.
 
-It is a MAC over the agent's name, the time, the method and the path, in a header: whoever listens in the agent's place
-cannot use it elsewhere, nor anybody later.
+The proof is a header with a MAC over the agent's name, the time, the method and the path. A process that listens on the
+agent's port therefore cannot use it for another agent or command, or after it has expired.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ HEADER: Final = "Skvaller-Proof"
 TOKEN_HEADER: Final = "Skvaller-Push-Token"  # noqa: S105 (its name)
 """Replaces the proof for prefetching pushed images. The listener removes a push token from `Authorization`."""
 PROOF_S: Final = 60
-"""How long one counts."""
+"""How long a proof is valid."""
 _LABEL: Final = b"skvaller command"
 
 
 class CommandProof:
-    """Makes and checks proofs with the cluster secret; `now` is in seconds of Unix time."""
+    """Creates and checks proofs with the cluster secret. `now` is Unix time in seconds."""
 
     def __init__(self, secret: ClusterSecret) -> None:
         self._mac = PeerMac(*secret.derive_all(_LABEL))
@@ -33,7 +33,7 @@ class CommandProof:
         return f"{int(now)} {self._mac.sign(Target(agent, str(int(now))), method, path, '')}"
 
     def check(self, value: str, agent: str, method: str, path: str, now: float) -> bool:
-        """Whether it is one for this command, and not too old."""
+        """Whether the header's value is a valid proof for this command, and has not expired."""
         at, _, mac = value.partition(" ")
         if not (at.isascii() and at.isdecimal() and len(at) < 16 and abs(now - int(at)) <= PROOF_S):
             return False

@@ -1,15 +1,14 @@
-"""What can be done to running agents from a machine of the cluster, by POST on the client face.
+"""The routes that control running agents: the kill switch and tag invalidation. They are on the client port.
 
-    POST /-/mirroring?on=false                   the kill switch of this agent; GET tells how it stands
+    POST /-/mirroring?on=false                   the kill switch of this agent; GET returns the state
     POST /-/mirroring?on=false&everywhere=true   the kill switch of all agents
-    POST /-/invalidate?image=nginx:latest        no node believes any more what it knew of this tag
+    POST /-/invalidate?image=nginx:latest        make all nodes resolve this tag at the registry again
 
-Who may reach the client face may do this: every process of the machine. With `commands_need_secret` those that concern
-all agents take a proof that who asks can read the cluster secret (`mirror.admin.api.command_auth`). It is logged who
-asked.
+Any process on the machine can call them. With `commands_need_secret`, the routes that affect all agents require proof
+that the caller can read the cluster secret (`mirror.admin.api.command_auth`). The caller is logged.
 
-A web browser could be led here by any page, so a request with an Origin is refused. What cannot be done is
-`{"error": "<one sentence>"}` with 400 or 403.
+Any web page could make a browser send these requests, so a request with an Origin header is refused. An error is
+`{"error": "<one sentence>"}` with status 400 or 403.
 """
 
 from __future__ import annotations
@@ -37,32 +36,32 @@ log = logging.getLogger("mirror.local_api.control")
 
 
 class Agent(Protocol):
-    """The settings in force on this node."""
+    """The kill switch of this agent."""
 
     @property
     def mirroring(self) -> bool:
-        """Whether anything is mirrored, as far as this agent alone is asked."""
+        """Whether this agent's own switch is on."""
         ...
 
     def switch(self, *, on: bool) -> None:
-        """Throw the kill switch of this agent."""
+        """Turn mirroring on or off for this agent."""
         ...
 
 
 class Agents(Protocol):
-    """What is known to all nodes; `now` is in seconds of Unix time."""
+    """The state that all agents share. `now` is Unix time in seconds."""
 
     @property
     def mirroring(self) -> bool:
-        """Whether anything is mirrored, as far as all agents are asked."""
+        """Whether the cluster-wide switch is on."""
         ...
 
     def switch(self, *, on: bool, now: float) -> None:
-        """Throw the kill switch of all agents."""
+        """Turn mirroring on or off for all agents."""
         ...
 
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
-        """Let nobody believe any more what was verified of a tag."""
+        """Make all nodes discard their cached resolution of a tag."""
         ...
 
 
@@ -74,9 +73,10 @@ def control_routes(
     asked: Callable[[str], None] = lambda _: None,
     may: Callable[[Request], bool] = lambda _: True,
 ) -> list[Route]:
-    """The routes to add to the client face.
+    """The routes to add to the client listener.
 
-    `asked` is told who threw the switch of all agents, and `may` says whether a request may concern all of them.
+    `asked` is called with the user who changed the cluster-wide switch. `may` decides whether a request may affect all
+    agents.
     """
 
     def check(request: Request) -> None:
@@ -116,7 +116,10 @@ def control_routes(
 def careful(
     parameter: str, endpoint: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[Response]]:
-    """An endpoint for programs alone, with errors told; `parameter` is what can be wrong, if that is one."""
+    """Wrap an endpoint so that it refuses browsers and returns errors as JSON.
+
+    `parameter` is put in front of the message of a ValueError. Pass "" if the endpoint has several parameters.
+    """
 
     async def answer(request: Request) -> Response:
         if "origin" in request.headers:

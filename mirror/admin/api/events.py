@@ -1,12 +1,12 @@
-"""The live feed of the page and of `skvaller top`: server-sent events of what changes, once a second.
+"""The live page's feed: server-sent events with what has changed, checked once a second.
 
     event: status      every second
-    event: members     at first, and when a member came, went, changed its state or the number of its keys
-    event: transfers   while something moves, and once when nothing does any more
-    event: pulls       at first the latest, then those that ended since
+    event: members     at the start, and when a member joins, leaves, or changes its state or number of keys
+    event: transfers   at the start, while transfers make progress, and once when the last has ended
+    event: pulls       the latest ones at the start, then those that have ended since
 
-Each event's data is the JSON of the view of that name (`mirror.admin.api.views`). Source: "Server-sent events", HTML
-standard.
+Each event's data is the JSON of the view of that name (`mirror.admin.api.views`). The format is specified in
+"Server-sent events" in the HTML standard.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 TURN_S: Final = 1.0
 LISTENERS_MAX: Final = 16
-"""Each costs about a millisecond a second at 1,000 members."""
+"""Each subscriber costs about a millisecond per second with 1,000 members."""
 
 
 class EventStream:
-    """Tells listeners what changes, until `stopping` says that the agent ends."""
+    """Streams changes to subscribers until `stopping` reports that the agent is shutting down."""
 
     def __init__(self, views: Views, stopping: Callable[[], bool]) -> None:
         self._views = views
@@ -38,7 +38,7 @@ class EventStream:
         self._listeners = 0
 
     async def listen(self, _: Request) -> Response:
-        """The endpoint; 503 when there are too many listeners."""
+        """The endpoint. It responds with 503 if there are too many subscribers."""
         if self._listeners >= LISTENERS_MAX:
             return Response(
                 orjson.dumps({"error": f"{LISTENERS_MAX} clients are already subscribed, which is the limit"}), 503
@@ -48,16 +48,16 @@ class EventStream:
 
     async def _events(self) -> AsyncIterator[bytes]:
         self._listeners += 1
-        told: dict[str, bytes] = {}
+        sent: dict[str, bytes] = {}
         number = -1
         try:
             while not self._stopping():
-                news = {"status": self._views.status(), "members": self._views.members()}
-                news["transfers"] = self._views.transfers()
-                for name, value in news.items():
+                views = {"status": self._views.status(), "members": self._views.members()}
+                views["transfers"] = self._views.transfers()
+                for name, value in views.items():
                     data = orjson.dumps(value)
-                    if told.get(name) != data:
-                        told[name] = data
+                    if sent.get(name) != data:
+                        sent[name] = data
                         yield _event(name, data)
                 if pulls := self._views.pulls(number):
                     number = pulls[0]["number"]

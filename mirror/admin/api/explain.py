@@ -1,9 +1,9 @@
-"""Explains an image: every object of it, who holds it, and where this node would take it from now, and why.
+"""Explains an image: each of its objects, which nodes hold it, and where this node would get it now and why.
 
-It asks as an anonymous pull would, with a token if the registry requires one: what a tag means, and for the manifests
-that the image is made of. No other bytes are fetched. A private image is explained as far as the cluster knows it.
+The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
+requires one. It downloads nothing else. A private image is explained as far as the cluster knows it.
 
-Of an index only those manifests are looked into that some node has, or that are for this machine.
+In an index, it reads only the manifests that some node has, and those for this machine's platform.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 PARTS_MAX: Final = 1000
-"""An image that has more objects is explained up to here."""
+"""The maximum number of objects in an explanation."""
 CANDIDATES_SHOWN_MAX: Final = 16
 ANSWER_S_MAX: Final = 20.0
-"""For everything; what was not found out by then is told as such."""
+"""The time limit for examining the objects. After it, the explanation is marked as incomplete."""
 
 _ORIGINS: Final = {
     Origin.PUSH: "it was pushed",
@@ -66,7 +66,7 @@ _ORIGINS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A node that holds an object. `load`: the part of its upload slots that is taken; `remark`: what is against it."""
+    """A node that holds an object. `load` is the share of its upload slots in use, and `remark` any problem with it."""
 
     name: str
     zone: str
@@ -77,12 +77,12 @@ class Candidate:
 
 @dataclass(slots=True)
 class Part:
-    """One object, and what would become of a request for it.
+    """One object of an image, and how a request for it would be served.
 
-    `source` is where it would come from: store, transfer, peer (the first candidate) or upstream; aside when the
-    runtime is sent to the registry itself. `holders` is how many nodes have it beside this one, and `candidates` the
-    first of them in the order in which they would be asked. `last` is the last answer that this node's runtime got
-    about it; `error` says why it could not be looked into.
+    `source` is `store`, `transfer`, `peer` (the first candidate), `upstream`, or `aside` if the runtime would be sent
+    to the registry. `holders` counts the other nodes that have the object, and `candidates` lists the first of them in
+    the order in which they would be tried. `last` is the last response that this node's runtime got for it. `error`
+    says why a manifest could not be read.
     """
 
     role: str
@@ -100,10 +100,11 @@ class Part:
 
 @dataclass(slots=True)
 class Explanation:
-    """An image: what its tag means and who says so, the last answer about the tag, and the objects.
+    """An image: its digest, how that was determined (`meaning`), the `last` response for its name, and its objects.
 
-    `protected`: each object is given to those alone whom the registry lets in. `complete` is False when time ran out,
-    or there are more than `PARTS_MAX` objects. `pushed`: the source "upstream" stands for the cluster's own copies.
+    `protected` means that only clients that the registry authorizes get the objects. `complete` is False if time ran
+    out or there are more than `PARTS_MAX` objects. If `pushed` is set, the source `upstream` means the cluster's own
+    copies.
     """
 
     image: str
@@ -117,18 +118,18 @@ class Explanation:
 
 
 class Cluster(Index, Protocol):
-    """Who holds what, and what tags were last known to mean."""
+    """The holders of each object, and the last known digest of each tag."""
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        """The digest that some node most recently saw the tag mean."""
+        """The digest that the tag most recently resolved to on any node."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Explainer:
-    """Explains from what an agent has: its sources, its index, what it thinks of peers, what it answered.
+    """Explains images from an agent's sources, index, peer ranking and journal.
 
-    `trusted` is the index without the holders that are in doubt.
+    `trusted` is the index without the holders that are suspected of serving wrong bytes.
     """
 
     store: Source
@@ -141,7 +142,7 @@ class Explainer:
     journal: Journal
     policy: Callable[[], Policy]
     closed: Callable[[], Mapping[str, str]] = dict
-    """The peers to which the path does not work, each with the reason (`mirror.p2p.peers.probes`)."""
+    """The peers that cannot be reached, each with the reason (`mirror.p2p.peers.probes`)."""
     knowledge: Knowledge | None = None
     """All facts about a tag. Without them only its last known digest is reported."""
     copies: Callable[[Digest], int] = field(default=lambda _: 0)
@@ -151,11 +152,11 @@ class Explainer:
     """Gets an anonymous token from the server that a registry's challenge names."""
 
     async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
-        """Explain an image, or a blob by its digest. Raises `SourceError` when nobody says what its tag means."""
+        """Explain an image, or a blob by its digest. Raises `SourceError` if the tag cannot be resolved."""
         if self.get_token is not None:
             anonymous = replace(self, upstream=_Anonymous(self.upstream, self.get_token), get_token=None)
             return await anonymous.explain(repository, reference, kind)
-        digest, meaning = await self._meaning(repository, reference)
+        digest, meaning = await self._resolve(repository, reference)
         name = f"{repository}@{reference}" if isinstance(reference, Digest) else f"{repository}:{reference}"
         last = self._last(repository, kind, reference)
         policy = self.policy()
@@ -170,20 +171,20 @@ class Explainer:
             explanation.complete = False
         return explanation
 
-    async def _meaning(self, repository: Repository, reference: Reference) -> tuple[Digest, str]:
+    async def _resolve(self, repository: Repository, reference: Reference) -> tuple[Digest, str]:
         if isinstance(reference, Digest):
             return reference, "the name contains the digest"
         try:
             descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
         except SourceError as error:
-            return self._meaning_in_cluster(repository, reference, error)
+            return self._resolve_in_cluster(repository, reference, error)
         is_pushed = self.is_pushed(repository.registry)
         return (
             descriptor.digest,
             "it is the newest push to the cluster" if is_pushed else "the registry resolved it just now",
         )
 
-    def _meaning_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
+    def _resolve_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
         digest = self.cluster.last_known(repository, tag)
         if digest is None:
             raise error
@@ -218,7 +219,7 @@ class Explainer:
         return f"{fails}. If it refuses everyone by mistake, set {rule_text(registry)}"
 
     async def _walk(self, parts: list[Part], repository: Repository, root: Part, *, mirrored: bool) -> bool:
-        """Add every object, from the top down; whether all of them fit."""
+        """Add the objects to `parts`, breadth first. Returns False if there are more than `PARTS_MAX`."""
         seen = {Digest.parse(root.digest)}
         queue = deque([root])
         while queue:
@@ -228,21 +229,21 @@ class Explainer:
             parts.append(part)
             kind = Kind.MANIFEST if part.role in {"index", "manifest"} else Kind.BLOB
             request = Request(repository, kind, Digest.parse(part.digest), accept=ACCEPT)
-            await self._decide(part, request)
+            await self._choose_source(part, request)
             if self.is_pushed(repository.registry):
                 if part.source == "upstream":
                     part.why = "it comes from the nodes that hold the pushed image; see `skvaller images`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the registry rules exclude it from mirroring"
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
-                for child in await self._look_into(part, request):
+                for child in await self._read_manifest(part, request):
                     if (digest := Digest.parse(child.digest)) not in seen:
                         seen.add(digest)
                         queue.append(child)
         return True
 
-    async def _look_into(self, part: Part, request: Request) -> list[Part]:
-        """Read a manifest, and say of which parts it is made."""
+    async def _read_manifest(self, part: Part, request: Request) -> list[Part]:
+        """Read a manifest and return the objects that it lists."""
         try:
             content = await FirstOf([self.store, self.peers, self.upstream]).open(request)
             data = await read_all(content.body, MANIFEST_BYTES_MAX)
@@ -258,18 +259,18 @@ class Explainer:
             part.role = "index"
         return children
 
-    async def _decide(self, part: Part, request: Request) -> None:
-        """Where the object would come from; the order is that of `mirror.pull.sources`."""
+    async def _choose_source(self, part: Part, request: Request) -> None:
+        """Fill in where the object would come from. The order of sources is that of `mirror.pull.sources`."""
         holders = self.cluster.holders(request.digest)
         closed = self.closed()
         trusted = list(self.ranking.ranked(self.trusted.holders(request.digest)))
         asked = [holder for holder in trusted if holder.target.name not in closed]
-        doubted = [holder for holder in holders if holder not in trusted]
+        suspected = [holder for holder in holders if holder not in trusted]
         part.holders = len(holders)
         part.candidates = [self._candidate(holder) for holder in asked[:CANDIDATES_SHOWN_MAX]]
         part.candidates += [
             self._candidate(holder, "not asked: it may have served wrong bytes")
-            for holder in doubted[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
+            for holder in suspected[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
         ]
         part.candidates += [
             self._candidate(holder, f"not asked until it can be reached: {closed[holder.target.name]}")
@@ -285,7 +286,7 @@ class Explainer:
             part.source, part.why = "peer", _reason(part.candidates[0], len(asked))
         elif trusted:
             part.source, part.why = "upstream", "no node that holds it can be reached"
-        elif doubted:
+        elif suspected:
             part.source, part.why = "upstream", "all nodes that hold it may have served wrong bytes"
         else:
             part.source, part.why = "upstream", "no other node holds it"
@@ -330,7 +331,7 @@ class _Anonymous:
             except TokenServerError:
                 raise
             except SourceError as error:
-                raise refusal from error  # a private registry has no token for strangers
+                raise refusal from error  # a private registry issues no anonymous token
             if token is None:
                 raise
             self._authorization = f"Bearer {token}"
@@ -345,7 +346,7 @@ def _date(at_ms: int) -> str:
 
 
 def without_answer(error: SourceError) -> str:
-    """Why a registry that was asked without credentials did not help, and what that may mean."""
+    """The message for a failed anonymous request to a registry, with its likely cause."""
     match error:
         case NotFoundError() | RefusedError(status=404):
             return "the registry does not have it: check the name"
@@ -376,7 +377,7 @@ def _reason(first: Candidate, count: int) -> str:
 
 
 def _children(manifest: bytes) -> Iterator[Part]:
-    """The objects that a manifest lists. Raises ValueError for what is none."""
+    """The objects that a manifest lists. Raises ValueError if it is not a valid manifest."""
     for each in descriptors(manifest):
         place = platform_of(each.descriptor.get("platform"))
         yield Part(each.role, str(each.digest), str(each.descriptor.get("mediaType", "")), each.size, place)

@@ -1,6 +1,6 @@
-"""How large images are: what their manifests say of their layers and configurations, added up.
+"""Computes the size of an image by adding up the layers and configurations that its manifests list.
 
-GET /-/image-sizes?digest=sha256:...&digest=...   on the port for peers: of images that this node has
+GET /-/image-sizes?digest=sha256:...&digest=...   on the peer port: the sizes of images that this node has
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Source
 
 IMAGES_ASKED_MAX: Final = 32
-"""In one question, which has to fit into a request's line."""
+"""The maximum number of digests in one request. They must fit into the request line."""
 
 
 async def image_size(store: Source, digest: Digest) -> int | None:
-    """The bytes of an image that a store has; None if it does not have its manifest."""
+    """The size in bytes of an image in a store, or None if the store lacks its manifest."""
     objects = await image_objects(store, digest)
     return None if objects is None else min(sum(objects.values()), COUNT_MAX)
 
 
 def answer_image_sizes(store: Source) -> Answer:
-    """Gives the sizes of images that this node has, by digest."""
+    """The handler through which other members get the sizes of this node's images, by digest."""
 
     async def answer(query: QueryParams) -> object:
         try:

@@ -1,10 +1,11 @@
-"""The images that nodes have: of each the size, how many nodes have it, and in how many zones.
+"""Lists the images that nodes have, each with its size and the number of nodes and zones that have it.
 
-    GET /-/api/images   by name; the next answer knows more sizes
+    GET /-/api/images          the images by name; a later response may have more sizes
+    GET /-/api/images?counts   only how many there are
 
-An image is a tag that some node has, and counts as what it was last known to mean. Sizes are not in the index. Those of
-images that this node has come from its store. Of the others it asks members that have them, for many at a time, and
-only while somebody looks. What a digest means does not change, so it is asked once.
+An image is a tag that some node has, with its last known digest. The index has no sizes. They are read from the store
+for local images, and otherwise requested in batches from members that have the image, only when a client requests the
+list. Sizes are cached, because the content of a digest never changes.
 """
 
 from __future__ import annotations
@@ -33,21 +34,21 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.index import Cluster
 
 IMAGES_MAX: Final = 10_000
-"""So many are listed, by name; `left_out` counts the others."""
+"""The maximum number of images listed. `left_out` counts the rest."""
 HOLDERS_MAX: Final = 10_000
 KEPT_S: Final = 5.0
-"""How long a list is good for."""
+"""How long the list is cached."""
 STEP_S: Final = 0.005
-"""After so long the event loop turns."""
+"""Building the list yields to the event loop after this time."""
 SIZES_S: Final = 0.5
-"""An answer waits about so long for sizes; the next one has more."""
+"""A response waits about this long for missing sizes. The next request continues the work."""
 SIZES_MAX: Final = 4 * IMAGES_MAX
 TRIES_MAX: Final = 3
-"""So many members are asked for the size of an image."""
+"""The maximum number of times that members are asked for the size of one image."""
 LOOKED_AT_MAX: Final = 1000
 HOLDERS_ASKED_MAX: Final = 8
 SILENT_S: Final = 300.0
-"""A member that does not answer, or does not know the question, is not asked again for so long."""
+"""How long a member is skipped after it did not respond, or did not support the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,7 @@ class Image:
 
 
 class Images:
-    """Lists images; `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
+    """Lists images. `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
 
     def __init__(
         self, node: Node, cluster: Cluster, store: Source, ask: Callable[[str, str], Awaitable[dict[str, Any]]]
@@ -71,16 +72,16 @@ class Images:
         self._cluster = cluster
         self._store = store
         self._ask = ask
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._images: list[Image] = []
         self._left_out = 0
         self._counts = {"cluster": 0, "here": 0}
-        self._good_until = float("-inf")
+        self._expires_at = float("-inf")
         self._sizes: OrderedDict[Digest, int] = OrderedDict()
-        self._fruitless: dict[Digest, int] = {}
-        """How many members were asked for the size of an image, and did not know it."""
-        self._silent: dict[str, float] = {}
-        """Until when members are not asked, since they do not answer."""
+        self._failed_tries: dict[Digest, int] = {}
+        """For each image, how many requests for its size have failed."""
+        self._skipped_until: dict[str, float] = {}
+        """For each unresponsive member, the time until which it is skipped."""
 
     async def answer(self, _: QueryParams) -> object:
         """The images, as rows for a table. With `?counts`, only their numbers, which never wait for another node."""
@@ -88,7 +89,7 @@ class Images:
         if "counts" in query:
             await self._refresh()
             return {"counts": self._counts}
-        async with self._turn:
+        async with self._lock:
             await self._refresh()
             await self._learn_sizes(time.monotonic() + SIZES_S)
             rows = [
@@ -105,27 +106,27 @@ class Images:
             return {"images": rows, "left_out": self._left_out}
 
     async def _refresh(self) -> None:
-        if time.monotonic() >= self._good_until:
+        if time.monotonic() >= self._expires_at:
             await self._list()
-            if len(self._fruitless) > IMAGES_MAX:  # most of them are gone
-                self._fruitless.clear()
-            self._good_until = time.monotonic() + KEPT_S
+            if len(self._failed_tries) > IMAGES_MAX:  # most of them are gone
+                self._failed_tries.clear()
+            self._expires_at = time.monotonic() + KEPT_S
 
     async def _list(self) -> None:
         names = sorted(self._node.groups())
         images = []
-        turned_at = time.monotonic()
+        yielded_at = time.monotonic()
         for group in names:
             if (meant := tag_of(group)) and (image := self._image(*meant)):
                 images.append(image)
-            if time.monotonic() - turned_at > STEP_S:
+            if time.monotonic() - yielded_at > STEP_S:
                 await asyncio.sleep(0)
-                turned_at = time.monotonic()
+                yielded_at = time.monotonic()
         self._images, self._left_out = images[:IMAGES_MAX], max(0, len(images) - IMAGES_MAX)
         self._counts = {"cluster": len(images), "here": sum(image.here for image in images)}
 
     def _image(self, repository: Repository, tag: Tag) -> Image | None:
-        """What nodes have under a name: what it was last known to mean, or else the latest that is there."""
+        """The image that nodes hold under a tag: its last known digest, or else the newest one that is stored."""
         known = self._cluster.cluster_tags.known(repository, tag, time.time())
         for digest in filter(None, (known.shown, known.stored)):
             key = content_key(digest)
@@ -147,43 +148,43 @@ class Images:
                 return
         while time.monotonic() < until:
             unsized = {digest: image for digest, image in unsized.items() if digest not in self._sizes}
-            questions = self._questions(unsized)
-            if not questions:
+            requests = self._plan_requests(unsized)
+            if not requests:
                 return
-            await asyncio.gather(*(self._ask_sizes(name, digests) for name, digests in questions))
+            await asyncio.gather(*(self._ask_sizes(name, digests) for name, digests in requests))
 
-    def _questions(self, digests: Iterable[Digest]) -> list[tuple[str, list[Digest]]]:
-        """Whom to ask for what: first those who have the most of the images."""
+    def _plan_requests(self, digests: Iterable[Digest]) -> list[tuple[str, list[Digest]]]:
+        """Choose which member to ask for which sizes, preferring members that have most of the images."""
         by_member: defaultdict[str, list[Digest]] = defaultdict(list)
-        open_ = (digest for digest in digests if self._fruitless.get(digest, 0) < TRIES_MAX)
-        for digest in islice(open_, LOOKED_AT_MAX):
+        pending = (digest for digest in digests if self._failed_tries.get(digest, 0) < TRIES_MAX)
+        for digest in islice(pending, LOOKED_AT_MAX):
             for holder in self._node.holders(content_key(digest), HOLDERS_ASKED_MAX):
-                if self._silent.get(holder.name, 0) < time.monotonic():
+                if self._skipped_until.get(holder.name, 0) < time.monotonic():
                     by_member[holder.name].append(digest)
-        questions, asked = [], set[Digest]()
+        requests, asked = [], set[Digest]()
         for name, held in sorted(by_member.items(), key=lambda each: -len(each[1])):
             if wanted := [digest for digest in held if digest not in asked][:IMAGES_ASKED_MAX]:
                 asked.update(wanted)
-                questions.append((name, wanted))
-            if len(questions) >= AT_ONCE:
+                requests.append((name, wanted))
+            if len(requests) >= AT_ONCE:
                 break
-        return questions
+        return requests
 
     async def _ask_sizes(self, name: str, digests: list[Digest]) -> None:
         sizes = (await self._ask(name, f"/-/image-sizes?{urlencode([('digest', each) for each in digests])}")).get(
             "sizes"
         )
         if not isinstance(sizes, dict):
-            self._silent[name] = time.monotonic() + SILENT_S
+            self._skipped_until[name] = time.monotonic() + SILENT_S
             return
         for digest in digests:
             if size := count(sizes.get(str(digest))):
                 self._learn(digest, size)
             else:
-                self._fruitless[digest] = self._fruitless.get(digest, 0) + 1
+                self._failed_tries[digest] = self._failed_tries.get(digest, 0) + 1
 
     def _learn(self, digest: Digest, size: int) -> None:
         self._sizes[digest] = size
-        self._fruitless.pop(digest, None)
+        self._failed_tries.pop(digest, None)
         if len(self._sizes) > SIZES_MAX:
             self._sizes.popitem(last=False)

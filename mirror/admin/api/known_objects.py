@@ -1,6 +1,7 @@
-"""Objects by what `skvaller transfers` and `top` print of them: the first digits of a digest, without a name.
+"""Expands the abbreviated digests that the log, `skvaller transfers` and `top` print.
 
-What passed through this node lately comes first, since that is what was printed; then all that the cluster holds.
+Objects that passed through this node recently take precedence, because those are the ones that were printed. Otherwise
+the whole index is searched.
 """
 
 from __future__ import annotations
@@ -25,31 +26,31 @@ _SHORT: Final = re.compile(r"(?P<before>(?:.*@)?)(?P<digest>sha(?:256:[0-9a-f]{4
 
 @dataclass(frozen=True, slots=True)
 class KnownObjects:
-    """Reads what an agent has in memory."""
+    """Looks up objects in the agent's journal, transfers and index."""
 
     node: Node
     journal: Journal
     transfers: Transfers
 
     async def complete(self, text: str) -> str:
-        """The text with the whole digest, if it is or ends with a short one. Raises `QuestionError`."""
+        """Expand an abbreviated digest at the end of `text`. Raises `QuestionError` if it is unknown or ambiguous."""
         short = _SHORT.fullmatch(text.strip())
         if short is None:
             return text
-        begins = short["digest"]
-        found = {digest for digest in self._seen() if digest.startswith(begins)}
+        prefix = short["digest"]
+        found = {digest for digest in self._seen() if digest.startswith(prefix)}
         if not found:
-            keys = await self.node.keys_beginning_with(content_prefix(begins))
-            found = {digest for key in keys if (digest := str(content_digest(key))).startswith(begins)}
+            keys = await self.node.keys_beginning_with(content_prefix(prefix))
+            found = {digest for key in keys if (digest := str(content_digest(key))).startswith(prefix)}
         if not found:
-            raise QuestionError(404, f"no known digest begins with {begins}")
+            raise QuestionError(404, f"no known digest begins with {prefix}")
         if len(found) > 1:
             some = ", ".join(sorted(found)[:NAMED_MAX])
-            raise QuestionError(400, f"{len(found)} digests begin with {begins}, such as {some}: give more digits")
+            raise QuestionError(400, f"{len(found)} digests begin with {prefix}, such as {some}: give more digits")
         return short["before"] + found.pop()
 
     def last(self, digest: str) -> Entry | None:
-        """The latest answer with an object; it has the repository in whose name that was asked for, and its kind."""
+        """The latest response with this object. Its entry has the object's repository and kind."""
         return next((entry for entry in self._entries() if entry.digest == digest), None)
 
     def _entries(self) -> Iterator[Entry]:

@@ -1,4 +1,4 @@
-"""Asks members, on their port for peers, what they alone know: for a page that somebody looks at now."""
+"""Requests JSON from other members on their peer port, for views that need data which is not gossiped."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ if TYPE_CHECKING:
 ANSWER_S_MAX: Final = 2.0
 AT_ONCE: Final = 16
 COUNT_MAX: Final = 2**53 - 1
-"""The greatest number that JSON carries everywhere."""
+"""The largest integer that every JSON parser represents exactly."""
 
 
 class Askable(Protocol):
-    """The peers, as far as questions go."""
+    """The part of the peer client that this module needs."""
 
     async def ask_part(self, holder: Holder, path: str) -> bytes:
-        """What a member answers. Raises `UnavailableError`."""
+        """The body of a member's response to a GET. Raises `UnavailableError`."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MemberQuestions:
-    """Asks the `peers` in the `cluster`."""
+    """Sends requests through `peers` to the members of `cluster`."""
 
     peers: Askable
     cluster: Index
 
     async def ask(self, name: str, path: str) -> dict[str, Any]:
-        """What a member answers; nothing if it does not, or does not know the question (an earlier release)."""
+        """A member's JSON response. Empty if it does not respond, or runs a release that lacks this path."""
         holder = self.cluster.member(name)
         if holder is None:
             return {}
@@ -48,5 +48,5 @@ class MemberQuestions:
 
 
 def count(value: object) -> int:
-    """A number that a member told, or 0 if it is none that can be."""
+    """Validate a count from another member. An invalid one becomes 0."""
     return value if isinstance(value, int) and 0 <= value <= COUNT_MAX else 0

@@ -1,6 +1,6 @@
-"""Images that may have been meant: those of the same name, of other registries.
+"""Suggests images of the same name from other registries, when a search finds nothing.
 
-`demo/python` is Docker Hub's as everywhere, although the cluster has `registry.example/demo/python`.
+A user who searches for `demo/python` gets Docker Hub's, but may have meant `registry.example/demo/python`.
 """
 
 from __future__ import annotations
@@ -17,16 +17,15 @@ if TYPE_CHECKING:
 
 OTHERS_MAX: Final = 3
 _OFFICIAL: Final = "library/"
-"""What Docker Hub puts before a name without a slash."""
+"""Docker Hub's prefix for names without a slash."""
 
 
 def same_elsewhere(
     groups: Iterable[bytes], repository: Repository, tag: Tag, last_known: Callable[[Repository, Tag], Digest | None]
 ) -> list[str]:
-    """The image's name at other registries that have such a repository; first those that have the tag too.
+    """The image's name at other registries that have such a repository. Those that also have the tag come first.
 
-    `groups` are the names of images as members wrote them. There is nothing to be meant when some image of the
-    repository itself is among them.
+    `groups` are the image names in the index. The result is empty if the cluster has any image of `repository` itself.
     """
     name = repository.name.removeprefix(_OFFICIAL)
     endings = (f"/{name}".encode(), f"/{_OFFICIAL}{name}".encode())

@@ -1,18 +1,17 @@
-"""Prefetching, as it is seen and begun on the client face.
+"""The routes on the client port that start prefetches and report their progress.
 
-    GET  /-/prefetch                             what nodes fetch ahead, and how far they are; also /-/api/prefetch
-         ?here                                   of this node alone; `joined`: a new one has what it is to have first
-         ?rollouts                               what this agent was asked to have nodes fetch, and how far they are
-    POST /-/prefetch?images=nginx:1.27,redis:7   have all nodes fetch these images
+    GET  /-/prefetch                             the prefetch jobs of all nodes; also at /-/api/prefetch
+         ?here                                   only this node's; `joined`: it has the images for a new node
+         ?rollouts                               the progress of the prefetches that were started at this agent
+    POST /-/prefetch?images=nginx:1.27,redis:7   make all nodes fetch these images
          &nodes=a,b | zone=eu-1                  only these nodes, or those of a zone
-         &parallelism=10%                        so many at a time: a number, or a part of them
-         &timeout_s=900                          after which a node is late
+         &parallelism=10%                        how many nodes fetch at a time: a number or a percentage
+         &timeout_s=900                          the time after which a node counts as late
 
-Where the cluster has a secret, POST takes a proof of it (`mirror.admin.api.command_auth`): a process of the machine
-alone may neither fill the disks of all nodes nor give their pods private images.
+If the cluster has a secret, POST requires proof of it (`mirror.admin.api.command_auth`). Otherwise any local process
+could fill the disks of all nodes, or make private images available to their pods.
 
-What other nodes do they are asked while somebody looks: `RENEWED_MAX` of them at a time, those first whose answer is
-the oldest.
+Other nodes are polled only when a client requests their jobs: `RENEWED_MAX` at a time, least recently asked first.
 """
 
 from __future__ import annotations
@@ -54,15 +53,15 @@ TIMEOUT_S_MAX: Final = 24 * 3600.0
 RENEWED_MAX: Final = 64
 ANSWER_S_MAX: Final = 1.0
 TURN_S: Final = 1.0
-"""Who looks sooner gets the last answer."""
+"""The minimum time between polls. A request within this time gets the cached reports."""
 
 log = logging.getLogger("mirror.prefetch")
 
 
 class Prefetching:
-    """Shows the `wishes` of this node, those of others, and the `rollouts` that this agent leads.
+    """Reports the prefetch jobs of this node (`wishes`) and of others, and starts and reports `rollouts`.
 
-    `joined` tells whether a new node has what it is to have before it takes pods.
+    `joined` returns whether a new node has the images that it should have before it accepts pods.
     """
 
     def __init__(
@@ -78,44 +77,46 @@ class Prefetching:
         self._wishes = wishes
         self._rollouts = rollouts
         self._joined = joined
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._next_at = float("-inf")
-        self._told: dict[str, list[Report]] = {}
-        """By member, the one that was asked longest ago first."""
+        self._reports: dict[str, list[Report]] = {}
+        """The last reports of each member, least recently asked first."""
 
     async def answer(self, query: QueryParams) -> object:
-        """All of it: `here`, the other `nodes` that fetch or fetched something, and `rollouts`."""
+        """The jobs `here`, those of the other `nodes` that have any, and the `rollouts`."""
         if "rollouts" in query:
             return {"rollouts": self._rollouts.view()}
         here = {"joined": self._joined(), "here": _shown([Report.of(each) for each in self._wishes.all()])}
         if "here" in query:
             return here
-        async with self._turn:
+        async with self._lock:
             clock = asyncio.get_running_loop().time
             if clock() >= self._next_at:
-                await self._look()
+                await self._poll()
                 self._next_at = clock() + TURN_S
         return here | {
-            "nodes": [{"name": name, "images": _shown(told)} for name, told in sorted(self._told.items()) if told],
+            "nodes": [
+                {"name": name, "images": _shown(reports)} for name, reports in sorted(self._reports.items()) if reports
+            ],
             "rollouts": self._rollouts.view(),
         }
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         members = {member.name for member in self._node.members() if PLATFORM in member.attributes}
-        self._told = {name: told for name, told in self._told.items() if name in members}
-        names = [*sorted(members - self._told.keys()), *self._told]
+        self._reports = {name: reports for name, reports in self._reports.items() if name in members}
+        names = [*sorted(members - self._reports.keys()), *self._reports]
         await asyncio.gather(*(self._ask(name) for name in islice(names, RENEWED_MAX)))
 
     async def _ask(self, name: str) -> None:
-        before = self._told.pop(name, [])
+        before = self._reports.pop(name, [])
         try:
             answer = await self._node.ask(name, write_question([], wish=False), ANSWER_S_MAX)
-            self._told[name] = read_reports(answer)
+            self._reports[name] = read_reports(answer)
         except (UnansweredError, ValueError):
-            self._told[name] = before  # who does not answer now may only be busy
+            self._reports[name] = before  # an unresponsive member may only be busy
 
     def start(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """Begin what a query says. Raises ValueError, which says what is wrong."""
+        """Start the prefetch that a query describes. Raises ValueError, which says what is wrong."""
         images = read_images(query)
         if not 0 < len(images) <= WISHES_MAX:
             raise ValueError(f"name 1 to {WISHES_MAX} images, separated by commas")
@@ -138,7 +139,7 @@ def read_images(query: Mapping[str, str]) -> list[str]:
 
 
 def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Member]:
-    """The members of these names, or of a zone, or all. Raises ValueError when one is not there."""
+    """The members with these names, or in this zone, or all of them. Raises ValueError if one is missing."""
     members = [each for each in members if JOBS not in each.attributes]  # a job agent has no runtime
     if zone is not None:
         chosen = [member for member in members if member.zone == zone]
@@ -152,7 +153,7 @@ def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Memb
 
 
 def read_parallelism(text: str, nodes: int) -> int:
-    """How many of the nodes work at a time: `8`, or `10%`, which is at least one."""
+    """How many nodes fetch at a time, from a number such as `8` or a percentage such as `10%`, rounded up."""
     number = text.removesuffix("%")
     if not (number.isascii() and number.isdecimal() and len(number) < 6 and int(number)):
         raise ValueError("parallelism: a number of nodes, or a percentage such as 10%")
@@ -174,7 +175,7 @@ def _shown(reports: Sequence[Report]) -> list[dict[str, Any]]:
 
 
 def prefetch_routes(prefetching: Prefetching, may: Callable[[Request], bool]) -> list[Route]:
-    """The routes to add to the client face; `may` says whether who asks can have nodes fetch something."""
+    """The routes to add to the client listener. `may` decides whether a request may start a prefetch."""
 
     async def prefetch(request: Request) -> Response:
         if request.method != "POST":

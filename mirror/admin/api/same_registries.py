@@ -1,8 +1,9 @@
-"""Do the other members ask the same registries as this one?
+"""Checks that a registry name means the same registry to other members as to this node.
 
-Two clusters that have one secret, and reach each other, are one: their nodes tell each other what tags mean, also those
-of a registry that only has the same name. Then one cluster gets images of the other. It shows in what members verified
-of late: a registry knows the manifests of its own tags, also after a tag has moved on.
+Two clusters that share a secret and can reach each other merge into one. Their nodes then share resolved tags, even for
+different registries that only have the same name, so one cluster gets the other's images. To detect that, this node
+asks its registry for the manifests that other members verified recently. The same registry would have them, even if the
+tag has moved since.
 """
 
 from __future__ import annotations
@@ -22,23 +23,23 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.tags import ClusterTags, Verified
 
 TAGS_MAX: Final = 8
-"""So many tags are looked at, the latest; each is one question to a registry."""
+"""The number of recent tags that are checked. Each costs one request to a registry."""
 REGISTRY_S_MAX: Final = 5.0
 
 
 def answer_same_registries(tags: ClusterTags, upstream: Source) -> Answer:
-    """Gives the tags that other members verified, and whose manifests the registry does not know that this one asks."""
+    """The handler that lists the tags which other members verified, but whose manifests this node's registry lacks."""
 
     async def answer(_: QueryParams) -> object:
         verified = tags.verified_elsewhere(TAGS_MAX)
-        known = await asyncio.gather(*(_knows(upstream, each) for each in verified))
+        known = await asyncio.gather(*(_may_have(upstream, each) for each in verified))
         return {"unknown": [_shown(each) for each, is_known in zip(verified, known, strict=True) if not is_known]}
 
     return answer
 
 
-async def _knows(upstream: Source, verified: Verified) -> bool:
-    """Whether the registry knows a manifest, as far as it says so to somebody without credentials."""
+async def _may_have(upstream: Source, verified: Verified) -> bool:
+    """False only if the registry answers an anonymous request for the manifest with 404."""
     try:
         async with asyncio.timeout(REGISTRY_S_MAX):
             await upstream.resolve(Request(verified.repository, Kind.MANIFEST, verified.digest, accept=ACCEPT))

@@ -1,10 +1,11 @@
-"""What the mirror saved: bytes and pulls that did not come from a registry, on this node and on all.
+"""Reports the bytes and pulls that did not come from a registry, for this node and for the whole cluster.
 
-    GET /-/api/savings   this node's, and the sum of all nodes that told theirs
-    GET /-/savings       on the port for peers: this node's
+    GET /-/api/savings   this node's totals, and the sum over all nodes that have reported theirs
+    GET /-/savings       on the peer port: this node's totals
 
-Each agent counts since it started. Nobody is asked while nobody looks. A look asks every member that told nothing yet,
-and then those whose answer is the oldest, `RENEWED_MAX` at a time: so a look costs the same in a large cluster.
+Each agent counts from its own start. Members are polled only when a client requests the sum. A poll first asks the
+members that were never asked. Later polls refresh the `RENEWED_MAX` oldest reports, so their cost does not grow with
+the cluster.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ if TYPE_CHECKING:
     from mirror.core.observability.metrics import Metrics
 
 LOOK_S: Final = 2.0
-"""Whom there is no time to ask is asked at the next look."""
+"""The time limit of one poll. The remaining members are asked in the next one."""
 RENEWED_MAX: Final = 64
 TURN_S: Final = 2.0
-"""Who looks sooner gets the last answer."""
+"""The minimum time between polls. A request within this time gets the cached reports."""
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """What clients were given, and what of it came from registries. An object for several clients comes once."""
+    """What clients were served, and how much came from registries. A download shared by clients counts once there."""
 
     bytes: int = 0
     upstream_bytes: int = 0
@@ -43,13 +44,13 @@ class Given:
 
 
 def given_here(metrics: Metrics) -> Given:
-    """What this agent's clients got since it started. An image that was prefetched and then pulled counts once."""
+    """This agent's totals since it started. An image that was prefetched and then pulled counts once."""
     totals = metrics.totals()
     return Given(totals.served_bytes, totals.upstream_bytes, totals.pulls, totals.upstream_pulls)
 
 
 def answer_given(metrics: Metrics) -> Answer:
-    """Gives what this agent counted, to members that add it up."""
+    """The handler through which other members get this agent's totals."""
 
     async def answer(_: QueryParams) -> object:
         return asdict(given_here(metrics))
@@ -58,26 +59,26 @@ def answer_given(metrics: Metrics) -> Answer:
 
 
 class Savings:
-    """Adds up what the members tell; `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
+    """Adds up the members' totals. `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
 
     def __init__(self, node: Node, metrics: Metrics, ask: Callable[[str, str], Awaitable[dict[str, Any]]]) -> None:
         self._node = node
         self._metrics = metrics
         self._ask = ask
-        self._told: dict[str, Given | None] = {}
-        """By member, the one that was asked longest ago first; None if it does not say."""
-        self._turn = asyncio.Lock()
+        self._reports: dict[str, Given | None] = {}
+        """The last report of each member, least recently asked first. None if it has never responded."""
+        self._lock = asyncio.Lock()
         self._next_at = float("-inf")
 
     async def answer(self, _: QueryParams) -> object:
-        """`here` and `cluster`, and how many of the `nodes` have told."""
-        async with self._turn:
+        """The totals `here` and in the `cluster`. `told` is how many of the `nodes` have reported."""
+        async with self._lock:
             clock = asyncio.get_running_loop().time
             if clock() >= self._next_at:
-                await self._look()
+                await self._poll()
                 self._next_at = clock() + TURN_S
         here = given_here(self._metrics)
-        told = [here, *(each for each in self._told.values() if each)]
+        told = [here, *(each for each in self._reports.values() if each)]
         total = Given(*(sum(getattr(each, field.name) for each in told) for field in fields(Given)))
         return {
             "here": _saved(here),
@@ -86,19 +87,19 @@ class Savings:
             "nodes": 1 + len(self._node.members()),
         }
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         members = {member.name for member in self._node.members()}
-        self._told = {name: given for name, given in self._told.items() if name in members}
-        silent = sorted(members - self._told.keys())
-        names = iter(silent or list(islice(self._told, RENEWED_MAX)))
+        self._reports = {name: given for name, given in self._reports.items() if name in members}
+        unasked = sorted(members - self._reports.keys())
+        names = iter(unasked or list(islice(self._reports, RENEWED_MAX)))
         until = asyncio.get_running_loop().time() + LOOK_S
 
         async def ask_some() -> None:
             for name in names:
                 told = await self._ask(name, "/-/savings")
                 given = Given(*(count(told.get(field.name)) for field in fields(Given))) if told else None
-                before = self._told.pop(name, None)
-                self._told[name] = given or before  # who does not answer now may only be busy
+                before = self._reports.pop(name, None)
+                self._reports[name] = given or before  # an unresponsive member may only be busy
                 if asyncio.get_running_loop().time() > until:
                     return
 
@@ -106,7 +107,7 @@ class Savings:
 
 
 def _saved(given: Given) -> dict[str, int]:
-    """An object that is on its way from a registry has not reached its client, so that it may be less than nothing."""
+    """Add the savings. Bytes can be downloaded before they are served, so the difference is clamped at zero."""
     return {
         **asdict(given),
         "saved_bytes": max(0, given.bytes - given.upstream_bytes),

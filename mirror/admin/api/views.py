@@ -1,9 +1,8 @@
-"""What an agent shows of itself: the answers of the local API, for the page, the commands and scripts.
+"""Builds the local API's responses about the agent: its status, members, transfers, recent pulls and settings.
 
-Everything is read from what the agent has in memory, when it is asked for; nothing is asked of other nodes, and nothing
-secret is shown. A member's `state` is one of
-
-| alive | suspect: silent, or said to be failing | down: said to have failed | left: it took its leave |
+Each view is computed on request from the agent's memory. No view contacts another node or reveals a secret. A member's
+`state` is `alive`, `suspect` (unresponsive, or reported as failing), `down` (reported as failed) or `left` (shut down
+cleanly).
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.single_flight import Transfers
 
 IMAGES_FOUND_MAX: Final = 50
-"""Images named in answer to a part of a name."""
+"""The maximum number of images listed for a partial name."""
 HOLDERS_SHOWN_MAX: Final = 10_000
 PULLS_SHOWN: Final = 100
 
@@ -49,12 +48,12 @@ RULES_HELP: Final = (
 )
 
 _SECRET: Final = ("secret", "token", "password")
-"""A setting with such a word in its name is shown as set or not set."""
+"""A setting with one of these words in its name is shown only as set or not set."""
 
 
 @dataclass(frozen=True, slots=True)
 class Views:
-    """Reads the parts of an agent. `answering_since` is the store's: None while its runtime does not answer."""
+    """The views of one agent. `answering_since` comes from the store, and returns None while containerd is down."""
 
     node: Node
     cluster: Cluster
@@ -65,14 +64,14 @@ class Views:
     answering_since: Callable[[], float | None]
     started_at: float
     rules: Callable[[], list[dict[str, Any]]] = list
-    """What counts for each registry now."""
+    """The rules that currently apply to each registry."""
     problems: Callable[[], list[dict[str, str]]] = list
-    """What the agent finds wrong (`mirror.admin.doctor.own_problems`)."""
+    """The problems that the agent finds in itself (`mirror.admin.doctor.own_problems`)."""
     reloaded: Callable[[], Mapping[str, object]] = dict
-    """The values that may have changed since the agent started with `settings`."""
+    """The current values of the settings that can change without a restart. They override those in `settings`."""
 
     def answers(self) -> dict[str, Answer]:
-        """The views by the name of their path."""
+        """The request handlers, by the last part of their path."""
 
         def of(view: Callable[[], object]) -> Answer:
             async def answer(_: QueryParams) -> object:
@@ -95,7 +94,7 @@ class Views:
         }
 
     def status(self) -> dict[str, Any]:
-        """How this agent is: who it is, the cluster in numbers, bytes by source since it started, gossip's counts."""
+        """The agent's identity and problems, the cluster's size, and traffic and gossip counters since it started."""
         gauges, counters = self.node.gauges(), self.node.counters
         by_source = self.metrics.client_bytes()
         return {
@@ -121,7 +120,7 @@ class Views:
         }
 
     def members(self) -> list[dict[str, Any]]:
-        """All members by name, this one and those that are gone included; `keys` are the objects and tags it has."""
+        """All members by name, including this one and those that are gone. `keys` counts their objects and tags."""
         drained = {each.name for each in self.node.holders(DRAINED_KEY, MEMBERS_MAX)}
         if self.node.holds(DRAINED_KEY):
             drained.add(self.settings.name)
@@ -140,7 +139,7 @@ class Views:
         ]
 
     def zones(self) -> list[dict[str, Any]]:
-        """The zones by name, with their members by state and the objects and tags that these have, in pairs."""
+        """For each zone, the number of members in each state, and the sum of their `keys`."""
         zones: dict[str, Counter[str]] = {}
         for member in self.members():
             counts = zones.setdefault(member["zone"], Counter())
@@ -149,15 +148,15 @@ class Views:
         return [{"zone": zone, **counts} for zone, counts in sorted(zones.items())]
 
     def find(self, what: str) -> dict[str, Any]:
-        """Who has an object: of a digest, of an image by its name, or of images with this in their names.
+        """Find the nodes that hold a digest or an image. `what` can also be part of an image's name.
 
-        `images` are those that the cluster knows, by name; of exactly one, and of a digest, `holders` tells who has it
-        (of an image, its manifest). `meant` is the name at other registries of an image that is known only there.
-        Raises `QuestionError`.
+        `images` lists the matching images. For a digest or a single match, `holders` lists the nodes that have it (for
+        an image, its manifest). If only other registries have such a repository, `meant` suggests those names. Raises
+        `QuestionError`.
         """
         if not what.strip():
             raise QuestionError(400, "what: an image, a part of its name, or a digest")
-        digest, images = self._meant(what.strip())
+        digest, images = self._search(what.strip())
         lacking = self.cluster.without_layers(digest) if digest and images else set()
         holders = [each for each in self._holders(digest) if each["name"] not in lacking] if digest else []
         return {
@@ -171,7 +170,7 @@ class Views:
         }
 
     def transfers(self) -> dict[str, Any]:
-        """What is moving now: answers that are being given, and objects that are fetched for whoever wants them."""
+        """The responses in progress (`answers`), and the downloads that requests can share (`fetching`)."""
         return {
             "answers": [asdict(entry) for entry in self.journal.running()],
             "fetching": [
@@ -184,16 +183,16 @@ class Views:
                     "givers": transfer.content.givers,
                 }
                 for registry, transfer in self.transfers_here
-                if transfer.readers or transfer.fetched < transfer.size  # else it only lingers
+                if transfer.readers or transfer.fetched < transfer.size  # otherwise it is only kept for late readers
             ],
         }
 
     def pulls(self, after: int = 0, limit: int = PULLS_SHOWN) -> list[dict[str, Any]]:
-        """The latest contents that were given, the newest first."""
+        """The latest responses with content, newest first."""
         return [asdict(entry) for entry in self.journal.recent(after, limit)]
 
     def settings_shown(self) -> list[dict[str, Any]]:
-        """Every setting with its value and meaning, of secrets only whether they are set; and the rules in force."""
+        """Every setting with its value and help, and the registry rules in force. Secrets are only set or not set."""
         values = {each.name: getattr(self.settings, each.name) for each in fields(self.settings)} | {**self.reloaded()}
         shown = [
             {"name": each.name, "value": _shown(each.name, values[each.name]), "help": help_}
@@ -203,7 +202,7 @@ class Views:
         rules = {each.pop("registry"): each for each in self.rules()}
         return [*shown, {"name": "rules in force", "value": rules, "help": RULES_HELP}]
 
-    def _meant(self, what: str) -> tuple[Digest | None, list[tuple[str, Digest]]]:
+    def _search(self, what: str) -> tuple[Digest | None, list[tuple[str, Digest]]]:
         if what.startswith(("sha256:", "sha512:")):
             try:
                 return Digest.parse(what), []
@@ -232,7 +231,7 @@ class Views:
         return same_elsewhere(self.node.groups(), repository, reference, self.cluster.last_known)
 
     def _last_known(self, name: bytes) -> Digest | None:
-        """What an image's name, as members wrote it, was last known to mean; None when it is no name."""
+        """The last known digest of an image name from the index. None if it is unknown or the name is invalid."""
         meant = tag_of(name)
         return self.cluster.last_known(*meant) if meant else None
 

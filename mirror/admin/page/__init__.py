@@ -1,7 +1,7 @@
-"""The live page: an HTML file, its style and its scripts, served as they are below `/-/` on the client face.
+"""Serves the live page: static HTML, CSS and scripts at `/-/` on the client port.
 
-It needs nothing from elsewhere, which its content security policy also forbids, and reads what the local API tells
-(`mirror.admin.api.routes`, `mirror.admin.api.events`). It changes nothing.
+The page loads nothing from other hosts, and its content security policy forbids that. It only reads from the local API
+(`mirror.admin.api.routes`, `mirror.admin.api.events`), and changes nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def create_page() -> Starlette:
 def _route(path: str, file: Path) -> Route:
     content = file.read_bytes()
 
-    async def give(_: Request) -> Response:
+    async def serve(_: Request) -> Response:
         return Response(content, media_type=_MEDIA_TYPES[file.suffix], headers=HEADERS)
 
-    return Route(f"/{path}", give, methods=["GET"])
+    return Route(f"/{path}", serve, methods=["GET"])

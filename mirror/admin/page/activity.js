@@ -1,4 +1,4 @@
-// What this node has been doing, for the first view: throughput by source over time, and the latest pulls.
+// Draws this node's recent activity in the first view: throughput by source over time, and the latest pulls.
 
 import { durationText, element, imageText, sizeText, timeText } from "./dom.js";
 import { badge } from "./panels.js";
@@ -14,7 +14,7 @@ export class Throughput {
   #intervals = [];
   #last = null;
 
-  /** Take the agent's counters. They start again when the agent restarts. */
+  /** Record the agent's counters. They reset when the agent restarts. */
   note({ uptime_s: to, client_bytes: bytes }) {
     const last = this.#last;
     this.#last = { to, bytes };

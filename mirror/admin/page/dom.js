@@ -1,4 +1,4 @@
-// The few helpers that the page is built with. Texts are always set as texts, never as markup.
+// Helpers that build and format the page's elements. Text is always inserted as text, never as markup.
 
 /** An element: `element("td", {class: "number"}, "12")`. Children are elements or texts. */
 export function element(tag, attributes = {}, ...children) {
@@ -12,7 +12,7 @@ export function element(tag, attributes = {}, ...children) {
   return made;
 }
 
-/** Draw a part of the page anew, unless a button in it is just being pressed; the one that had the focus has it again. */
+/** Replace the children of `place` and restore the focus. Does nothing while a button in it is being pressed. */
 export function redraw(place, ...children) {
   if (place.matches(":active")) return;
   const focused = place.contains(document.activeElement) ? document.activeElement.dataset.key : null;
@@ -22,7 +22,7 @@ export function redraw(place, ...children) {
 
 export const byId = (id) => document.getElementById(id);
 
-/** A bar that is filled to a share of it, 0 to 1. */
+/** A progress bar. `share` is from 0 to 1. */
 export function bar(share, label) {
   const fill = element("i");
   fill.style.width = `${Math.min(1, Math.max(0, share)) * 100}%`;
@@ -31,7 +31,7 @@ export function bar(share, label) {
 
 const UNITS = ["B", "kB", "MB", "GB", "TB", "PB"];
 
-/** A number of bytes for people: 31.4 MB. */
+/** A number of bytes with a decimal unit: 31.4 MB. */
 export function sizeText(size) {
   let unit = 0;
   while (size >= 1000 && unit < UNITS.length - 1) {
@@ -41,7 +41,7 @@ export function sizeText(size) {
   return `${unit && size < 100 ? size.toFixed(1) : Math.round(size)} ${UNITS[unit]}`;
 }
 
-/** A duration for people: 5 min 2 s. */
+/** A duration with units: 5 min 2 s. */
 export function durationText(seconds) {
   if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
   if (seconds < 60) return `${seconds.toFixed(1)} s`;

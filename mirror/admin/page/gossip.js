@@ -1,4 +1,4 @@
-// How gossip is: charts of the last minutes and a table of all counts, from the status that comes each second.
+// Draws the gossip view from the status events: charts of the last minutes, and a table of all counters.
 
 import { element, numberText, sizeText, words } from "./dom.js";
 import { table } from "./table.js";

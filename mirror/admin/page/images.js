@@ -1,4 +1,4 @@
-// The images that nodes have, to be searched, sorted and browsed. The browser has the whole list and draws a part of it.
+// The searchable, sortable list of the cluster's images. The browser has the whole list and draws one page of it.
 
 import { bar, byId, element, numberText, redraw, sizeText } from "./dom.js";
 import { table } from "./table.js";
@@ -18,9 +18,9 @@ export class ImageList {
   #descending = true;
   #start = 0;
   #choose;
-  nodes = 0; // in all, when it was last drawn
+  nodes = 0; // the number of nodes when the list was last drawn
 
-  /** `choose` is called with the name of an image that somebody wants to look at. */
+  /** `choose` is called with the name of the image that the user clicks. */
   constructor(choose) {
     this.#choose = choose;
     byId("image-text").addEventListener("input", () => this.#browse(0));
@@ -32,7 +32,7 @@ export class ImageList {
     this.#leftOut = leftOut;
   }
 
-  /** Draw the part that is chosen; of `nodes` nodes in all. */
+  /** Draw the current page. `nodes` is the number of nodes in the cluster. */
   show(nodes) {
     this.nodes = nodes;
     const wanted = byId("image-text").value.trim().toLowerCase().split(/\s+/);
@@ -59,7 +59,7 @@ export class ImageList {
   #compare(a, b) {
     const [first, second] = [a[this.#sortedBy], b[this.#sortedBy]];
     if (first === second) return a.name < b.name ? -1 : 1;
-    if (first === null || second === null) return first === null ? 1 : -1; // what is not known comes last
+    if (first === null || second === null) return first === null ? 1 : -1; // unknown sizes come last
     return (first < second ? -1 : 1) * (this.#descending ? -1 : 1);
   }
 

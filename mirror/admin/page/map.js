@@ -1,20 +1,20 @@
-// The map of the cluster: a box for each zone, in it a tile for each node. Drawn on one canvas, so that thousands of
-// nodes stay quick; the selected node is told in words beside it.
+// The map of the cluster: a box for each zone, with a tile for each node. It uses one canvas, so that thousands of
+// nodes stay fast. The selected node is also described in text next to it.
 
 import { countText } from "./dom.js";
 
 const PADDING = 10;
 const LABEL = 22;
-const CARDS_MAX = 60; // up to so many nodes have a tile with their name
+const CARDS_MAX = 60; // with up to this many nodes, each tile shows the node's name
 const SQUARES = [26, 20, 16, 13, 11, 9, 7];
 const HEIGHT_MAX = 620;
 
 export class ClusterMap {
-  /** `onSelect` and `onHover` are called with a member or null, the latter also with its place. */
+  /** `onSelect` and `onHover` are called with a member or null. `onHover` also gets the member's tile. */
   constructor(canvas, onSelect, onHover) {
     this.canvas = canvas;
     this.members = [];
-    this.holders = null; // the names that are lit, or null when all are
+    this.holders = null; // the names of the highlighted nodes, or null for all
     this.selected = null;
     this.tiles = [];
     this.zones = [];
@@ -175,7 +175,7 @@ export class ClusterMap {
     this.onSelect(tile ? tile.member : null);
   }
 
-  /** Arrow keys: to the nearest tile in that direction. */
+  /** An arrow key selects the nearest tile in its direction. */
   key(event) {
     const direction = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] }[event.key];
     if (event.key === "Escape") this.select(null);

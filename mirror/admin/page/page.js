@@ -1,4 +1,4 @@
-// The live page of an agent. It listens to the agent's feed and asks its local API, on its own origin and nowhere else.
+// The entry point of the live page. It subscribes to the agent's events and polls its local API, and contacts no other host.
 
 import { Throughput, showLatestPulls } from "./activity.js";
 import { byId, countText, durationText, element, numberText, sizeText } from "./dom.js";
@@ -14,17 +14,17 @@ const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
 const PULLS_KEPT = 500;
 const SILENCE_MS = 5000;
-const HERD_MS = 1500; // how often a herd that is watched is looked at
+const HERD_MS = 1500; // how often the nodes that pull the selected object are polled
 const SAVINGS_MS = 5000;
 const IMAGES_MS = 10000;
 const PREFETCH_MS = 2000;
-const SIZES_MS = 1000; // while there are images whose size comes to be known
+const SIZES_MS = 1000; // the faster interval while image sizes are still arriving
 
 const gossip = new Gossip();
 const throughput = new Throughput();
-const OBJECT_S = 8; // a slow client takes nothing for seconds, until the kernel has room for more
+const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for seconds while the socket buffer is full
 const rates = new Rates(OBJECT_S);
-const given = new Rates();
+const served = new Rates();
 let herdRates = new Rates(OBJECT_S);
 const state = { status: null, savings: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], holders: null, watched: null, view: "cluster" };
 const map = new ClusterMap(byId("map"), (member) => showMember(byId("node-detail"), member), showTip);
@@ -41,12 +41,12 @@ async function ask(question, query = {}) {
 
 // The feed.
 
-let heardAt = performance.now();
+let lastEventAt = performance.now();
 
 function listen() {
   const feed = new EventSource("api/events");
   const on = (name, take) => feed.addEventListener(name, (event) => {
-    heardAt = performance.now();
+    lastEventAt = performance.now();
     link("live");
     take(JSON.parse(event.data));
   });
@@ -85,7 +85,7 @@ function link(how) {
 }
 
 setInterval(() => {
-  if (performance.now() - heardAt > SILENCE_MS) link("lost");
+  if (performance.now() - lastEventAt > SILENCE_MS) link("lost");
 }, 1000);
 
 function showProblems(problems) {
@@ -95,7 +95,7 @@ function showProblems(problems) {
   if (byId("problems").textContent !== items.map((item) => item.textContent).join("")) byId("problems").replaceChildren(...items);
 }
 
-// Numbers on top.
+// The tiles at the top.
 
 function takeStatus(status) {
   state.status = status;
@@ -113,9 +113,9 @@ function takeStatus(status) {
 const total = (bySource) => Object.values(bySource).reduce((sum, each) => sum + each, 0);
 
 function showTiles(status) {
-  const toRuntime = given.of("runtime", total(status.client_bytes), status.uptime_s);
-  const toPeers = given.of("peers", status.peer_bytes, status.uptime_s);
-  given.forget();
+  const toRuntime = served.of("runtime", total(status.client_bytes), status.uptime_s);
+  const toPeers = served.of("peers", status.peer_bytes, status.uptime_s);
+  served.forget();
   const gone = (status.members.suspect ?? 0) + (status.members.down ?? 0);
   const saved = (whose) => (whose ? sizeText(whose.saved_bytes) : "–");
   const pulls = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "pull")}` : "");
@@ -133,22 +133,22 @@ function showTiles(status) {
   byId("tiles").replaceChildren(...tiles.map(([name, value, more]) => element("div", {}, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
 }
 
-// What is asked for while somebody looks.
+// Polling, only while the page is visible.
 
-/** Ask now and then, as long as the page is seen; `look` returns after how many milliseconds it wants to look again. */
-async function keepLooking(look) {
-  const wait = document.hidden ? 1000 : await look().catch(() => SAVINGS_MS);
-  setTimeout(keepLooking, wait, look);
+/** Call `poll` repeatedly while the page is visible. It returns the milliseconds until its next call. */
+async function keepPolling(poll) {
+  const wait = document.hidden ? 1000 : await poll().catch(() => SAVINGS_MS);
+  setTimeout(keepPolling, wait, poll);
 }
 
-async function lookAtSavings() {
+async function pollSavings() {
   state.savings = await ask("savings");
   return state.savings.told < state.savings.nodes ? SAVINGS_MS / 2 : SAVINGS_MS;
 }
 
 const listed = { at: -Infinity, unsized: Infinity };
 
-async function lookAtImages() {
+async function pollImages() {
   const learning = listed.unsized && listed.learnt;
   if (state.view !== "images" || performance.now() - listed.at < (learning ? SIZES_MS : IMAGES_MS)) return 100;
   const list = await ask("images");
@@ -159,19 +159,19 @@ async function lookAtImages() {
   return 100;
 }
 
-async function lookAtPrefetching() {
+async function pollPrefetching() {
   if (state.view !== "images" || !state.status) return 100;
   showPrefetching(byId("prefetching"), await ask("prefetch"), state.status.name);
   return PREFETCH_MS;
 }
 
-async function lookAtPushed() {
+async function pollPushed() {
   if (state.view !== "images") return 100;
   showPushed(byId("pushed"), await ask("pushed"));
   return PREFETCH_MS;
 }
 
-// Finding.
+// Search.
 
 async function find(what) {
   const found = what ? await ask("find", { what }) : null;
@@ -199,7 +199,7 @@ function showTip(member, tile) {
   tip.style.top = `${tile.y + tile.height + 16}px`;
 }
 
-// Watching a herd: the agent asks the nodes only while somebody looks.
+// The nodes that pull one object. The agent queries them only while this is open.
 
 function watch(registry, digest, name) {
   state.watched = { registry, digest, name };
@@ -214,7 +214,7 @@ function leaveHerd() {
   byId("herd").replaceChildren();
 }
 
-async function lookAtHerd() {
+async function pollHerd() {
   const watched = state.watched;
   if (watched && state.view === "transfers") {
     const herd = await ask("herd", { registry: watched.registry, digest: watched.digest });
@@ -284,4 +284,4 @@ theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("the
 choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
 showLatestPulls(byId("latest-pulls"), []);
 listen();
-for (const look of [lookAtHerd, lookAtSavings, lookAtImages, lookAtPrefetching, lookAtPushed]) keepLooking(look);
+for (const poll of [pollHerd, pollSavings, pollImages, pollPrefetching, pollPushed]) keepPolling(poll);

@@ -1,10 +1,10 @@
-// The parts of the page that are lists and trees: each takes what the local API tells and an element to put it into.
+// Draws the page's lists and trees. Each function takes the element to fill and a response of the local API.
 
 import { bar, durationText, element, imageText, numberText, redraw, shortDigest, sizeText, timeText, words } from "./dom.js";
 import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
-const GROUP_S = 60; // objects of one image that were given within this time are one pull
+const GROUP_S = 60; // objects of one repository that were served within this time count as one pull
 const SOURCE_NAMES = { upstream: "registry", peer_in_flight: "downloading peer", in_flight: "shared download", store: "local store", aside: "not mirrored" };
 
 export function facts(pairs) {
@@ -47,7 +47,7 @@ export function showZones(place, members, holders) {
   place.replaceChildren(element("h2", {}, holders ? "Nodes that have it, by zone" : "Nodes alive, by zone"), ...rows);
 }
 
-/** What was found; `choose` is called with the name of an image, `explain` with one to look into. */
+/** The result of a search. `choose` and `explain` are called with the image that the user selects or expands. */
 export function showFound(place, found, choose, explain) {
   if (!found) return place.replaceChildren();
   if (found.error) return place.replaceChildren(element("p", { class: "error" }, found.error));
@@ -66,7 +66,7 @@ export function showFound(place, found, choose, explain) {
   }
 }
 
-/** The objects of an image; `watch` is called as by `showTransfers`. */
+/** The objects of an image. `watch` is the same callback as in `showTransfers`. */
 export function showExplained(place, explained, watch) {
   if (explained.error) return place.replaceChildren(element("p", { class: "error" }, explained.error));
   const name = explained.image.split("@")[0];
@@ -90,8 +90,8 @@ function flow(name, done, size, rate) {
   return element("div", { class: "flow" }, element("span", {}, ...name), bar(size ? done / size : 0), element("span", {}, amount), element("span", {}, speed));
 }
 
-/** What moves, as a tree for each object: where it comes from, this node, to whom it goes. `rates` remembers.
- *  `watch` is called with a registry, a digest and a name for it, to see the whole herd. */
+/** A tree for each object in transfer: its source, this node, and its readers. `rates` keeps earlier samples.
+ *  `watch` is called with a registry, a digest and a name when the user wants to see all nodes that pull it. */
 export function showTransfers(place, transfers, me, rates, watch) {
   const objects = new Map();
   const object = (digest, size, name) => {
@@ -130,13 +130,13 @@ export function showTransfers(place, transfers, me, rates, watch) {
   redraw(place, ...(trees.length ? trees : [element("p", { class: "empty" }, "This node has no transfers now.")]));
 }
 
-const HERD_ROWS = 200; // drawn; of more nodes it is said how many there are
+const HERD_ROWS = 200; // further nodes are only counted
 
 function watchButton(key, onclick) {
   return element("button", { type: "button", class: "watch", "data-key": key, onclick }, "Show all nodes");
 }
 
-/** All nodes that take an object now, each below the one that gives it the bytes. `leave` ends the watching. */
+/** All nodes that are downloading an object, each below its source. `leave` is called by the Close button. */
 export function showHerd(place, watched, herd, rates, leave) {
   const close = element("button", { type: "button", class: "watch", "data-key": "close", onclick: leave }, "Close");
   const head = element("h2", {}, "Nodes pulling ", watched.name, " ", element("code", { title: watched.digest }, shortDigest(watched.digest)), " ", close);
@@ -165,7 +165,7 @@ function herdTree(herd, rates) {
     const giver = rows.has(node.giver) ? node.giver : "";
     children.set(giver, [...(children.get(giver) ?? []), node.name]);
   }
-  const drawn = new Set(); // what nodes say of each other is of different moments, and need not be a tree
+  const drawn = new Set(); // nodes report at different moments, so there may be cycles
   const below = (names) => {
     const list = element("ul");
     for (const name of names) {

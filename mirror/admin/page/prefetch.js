@@ -1,13 +1,13 @@
-// What nodes fetch before a pod needs it: for each image how many have it, and the nodes that do not yet.
+// Draws the prefetch jobs: for each image, how many nodes have it, and the progress of the others.
 
 import { bar, durationText, element, numberText, redraw, sizeText } from "./dom.js";
 import { table } from "./table.js";
 
-const ROWS = 200; // drawn; of more nodes it is said how many there are
+const ROWS = 200; // further rows are only counted
 const HEADS = ["Node", "State", { text: "Progress", kind: "why" }];
 const ENDED = new Set(["present", "done"]);
 
-/** `view` is what the local API tells of prefetching, `me` this node's name. Draws nothing where there is nothing. */
+/** `view` is the response of api/prefetch, and `me` this node's name. Draws nothing if there are no jobs. */
 export function showPrefetching(place, view, me) {
   const images = new Map();
   for (const node of [{ name: me, images: view.here }, ...view.nodes]) {

@@ -1,7 +1,7 @@
-// Bytes a second, from how many there were at each look.
+// Computes rates in bytes per second from samples of byte counters.
 
-/** Rates by name, over the last few seconds: so what comes in bursts has a steady one, and what has ended soon none.
- *  A look asks for all that there is, then calls `forget`. */
+/** Named rates, averaged over the last few seconds. That smooths bursts, and a stopped transfer soon shows zero.
+ *  Each redraw calls `of` for every counter, and then `forget`. */
 export class Rates {
   #seconds;
   #before = new Map();
@@ -11,18 +11,18 @@ export class Rates {
     this.#seconds = seconds;
   }
 
-  /** The rate of what has `bytes` now, `at` in seconds of any clock. */
+  /** Record that a counter is at `bytes` and return its rate. `at` is in seconds, on any clock. */
   of(name, bytes, at = performance.now() / 1000) {
-    const looks = [...(this.#before.get(name) ?? []), { bytes, at }];
-    const restarted = looks.length > 1 && (bytes < looks.at(-2).bytes || at < looks.at(-2).at);
-    const kept = restarted ? looks.slice(-1) : looks.filter((look) => look.at >= at - this.#seconds);
+    const samples = [...(this.#before.get(name) ?? []), { bytes, at }];
+    const restarted = samples.length > 1 && (bytes < samples.at(-2).bytes || at < samples.at(-2).at);
+    const kept = restarted ? samples.slice(-1) : samples.filter((sample) => sample.at >= at - this.#seconds);
     this.#now.set(name, kept);
-    // What began a moment ago counts from then on.
-    const first = kept.findLast((look) => look.bytes === kept[0].bytes);
+    // A transfer that has just begun is measured from its start.
+    const first = kept.findLast((sample) => sample.bytes === kept[0].bytes);
     return at > first.at ? (bytes - first.bytes) / Math.max(0.1, at - first.at) : 0;
   }
 
-  /** What was not looked at since the last time is over. */
+  /** Drop the counters that were not sampled since the last call. */
   forget() {
     this.#before = this.#now;
     this.#now = new Map();

@@ -1,10 +1,10 @@
-// Tables that fit a phone: there each row is a block, in which every cell says what it is.
+// Builds tables that also fit a phone, where each row becomes a block of labelled cells.
 
 import { element } from "./dom.js";
 
-/** A table. `heads` are texts, or `{text, kind}` with `kind` for the cells' class, and `sort` for a button that is
- *  called when it is pressed, with `order` (ascending, descending or none). `rows` are lists of cells, each an element, a
- *  text or a list of these; one that is `{group}` is a heading of those below. */
+/** Build a table. Each of `heads` is a text or `{text, kind, sort, order}`: `kind` is the cells' class, `sort` the click
+ *  handler of a sortable column, and `order` is ascending, descending or none. Each of `rows` is a list of cells (an
+ *  element, a text or a list of these), or `{group}` for a heading above the following rows. */
 export function table(name, heads, rows) {
   const columns = heads.map((head) => (typeof head === "string" ? { text: head, kind: "" } : head));
   const top = element("tr", { role: "row" }, ...columns.map(headCell));

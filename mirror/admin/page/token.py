@@ -1,8 +1,8 @@
-"""Who may see the live page from another machine: whoever has its token. Pure-ASGI middleware.
+"""ASGI middleware that requires a token from clients that open the live page from another machine.
 
-A program sends the token as `Authorization: Bearer TOKEN`. A browser is given it once, as `/-/?token=TOKEN`, and keeps
-it in a cookie that scripts do not see and other sites do not send. The connection is not encrypted: on a network that
-is not trusted, put a proxy with TLS in front.
+A program sends the token as `Authorization: Bearer TOKEN`. A browser passes it once as `/-/?token=TOKEN`, and then gets
+a cookie that scripts cannot read and other sites do not send. The connection is not encrypted, so put a TLS proxy in
+front on an untrusted network.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _BEARER: Final = "Bearer "
 
 
 class TokenError(OSError):
-    """The file with the token cannot be used; says which and why."""
+    """The token file cannot be used. The message names it and says why."""
 
 
 def read_token(file: Path) -> str:
-    """The token in a file, without white space around it, nor comments above or below it. Raises `TokenError`."""
+    """Read the token from a file, ignoring white space and comment lines around it. Raises `TokenError`."""
     try:
         with file.open("rb") as opened:
             text = opened.read(TOKEN_BYTES_MAX).decode("utf-8-sig")
@@ -52,7 +52,7 @@ def read_token(file: Path) -> str:
 
 
 class TokenMiddleware:
-    """Lets in requests that have the token; leads a browser that brings it in the query to the page itself."""
+    """Accepts requests that have the token. A token in the query is exchanged for a cookie and a redirect."""
 
     def __init__(self, app: ASGIApp, observer: RefusalObserver, token: str) -> None:
         self._app = app
@@ -60,13 +60,13 @@ class TokenMiddleware:
         self._token = token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, give the cookie, or answer 401."""
+        """Pass the request on, set the cookie, or respond with 401."""
         if scope["type"] != "http":
             return
         headers = Headers(scope=scope)
-        if self._right(_bearer(headers)) or self._right(_cookie(headers)):
+        if self._is_valid(_bearer(headers)) or self._is_valid(_cookie(headers)):
             await self._app(scope, receive, send)
-        elif self._right(parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[-1]):
+        elif self._is_valid(parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[-1]):
             response = RedirectResponse("/-/", 303, {"Cache-Control": "no-store"})
             response.set_cookie(COOKIE, quote(self._token), path="/-/", httponly=True, samesite="strict")
             await response(scope, receive, send)
@@ -75,7 +75,7 @@ class TokenMiddleware:
             text = "This page needs its token: open /-/?token=TOKEN, or send it as `Authorization: Bearer TOKEN`.\n"
             await PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})(scope, receive, send)
 
-    def _right(self, token: str) -> bool:
+    def _is_valid(self, token: str) -> bool:
         return hmac.compare_digest(token.encode(), self._token.encode())
 
 

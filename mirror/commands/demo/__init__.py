@@ -1,4 +1,4 @@
-"""`skvaller demo`: see it work on one machine."""
+"""`skvaller demo`: run a registry and four agents on this machine, and pull an image through them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A client that pulls an image as a container runtime does, and notes where each object came from.
+"""A client that pulls an image like a container runtime, and records where each object came from.
 
-The order is containerd's: HEAD for the tag, then by digest the manifest, the configuration, and the layers, three at
-a time. Every object is hashed as it comes.
+The order is containerd's: a HEAD for the tag, then by digest the manifest, the configuration, and the layers, three at
+a time. Every object is hashed as it arrives.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ if TYPE_CHECKING:
 
 LAYERS_AT_ONCE: Final = 3
 SILENCE_MAX_S: Final = 30.0
-"""The longest wait for an answer, and between its bytes."""
+"""The timeout for connecting, and for each read."""
 
 
 class PullError(Exception):
-    """An object did not come. What came before it stays where the agents keep it."""
+    """An object could not be downloaded. The agents keep the objects that arrived before it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """An object that came: its place in the image, size in bytes, time in seconds, and who served it.
+    """A downloaded object: its role in the image, its size, the time that it took, and its source.
 
-    `right` tells whether its bytes have the digest that they were asked by.
+    `right` is True if it has the expected digest and size.
     """
 
     name: str
@@ -48,23 +48,23 @@ class Fetched:
 
     @property
     def server(self) -> str:
-        """Who served it, in words: `upstream`, `peer node-a`, `store`."""
+        """The source as text: `upstream`, `peer node-a` or `store`."""
         return f"{self.source} {self.holder}".strip()
 
 
 class Progress(Protocol):
-    """Is told how a pull goes."""
+    """Receives the progress of a pull."""
 
     def begin(self, name: str, size: int) -> None:
-        """An object of `size` bytes is asked for."""
+        """An object of `size` bytes is requested."""
         ...
 
     def advance(self, name: str, size: int) -> None:
-        """`size` more bytes of it came."""
+        """`size` more bytes of the object have arrived."""
         ...
 
     def end(self, fetched: Fetched) -> None:
-        """All of it came."""
+        """The whole object has arrived."""
         ...
 
 
@@ -113,7 +113,7 @@ class _Pull:
             return await self._fetch(name, Kind.BLOB, Digest.parse(str(descriptor["digest"])), int(descriptor["size"]))
 
     async def _fetch(self, name: str, kind: Kind, digest: Digest, size: int, into: bytearray | None = None) -> Fetched:
-        """Fetch one object and hash it; its bytes are appended to `into`, or thrown away."""
+        """Download and hash one object. Its bytes are appended to `into`, or discarded."""
         self._progress.begin(name, size)
         started = time.perf_counter()
         hasher = digest.hasher()

@@ -1,12 +1,12 @@
-"""Builds container images from files, with nothing but the standard library.
+"""Builds container images from files, using only the standard library.
 
-The demo and the tests need images of a known size that no registry has seen before. This writes them into an
-OCI image layout directory, from where any tool can publish them. It is not a build system: no base images, no
-commands, no ownership; every file belongs to root.
+The demo and the tests need images of a known size that no registry has seen before. This module writes them into an OCI
+image layout directory, from which any tool can publish them. There are no base images or build commands, and every file
+belongs to root.
 
-The same input gives the same digests: times are the epoch, owners are 0, entries keep the caller's order. (A
-compressed layer also depends on the zlib at hand.) Layers are streamed: a layer of any size costs one file's
-bytes of memory, and none when files are given as paths.
+The same input produces the same digests: all times and owners are 0, and entries keep the caller's order. (A compressed
+layer also depends on the version of zlib.) Layers are streamed, so only one file is in memory at a time, or none if
+files are passed as paths.
 
 Source: OCI image-spec 1.1 (image-layout.md, manifest.md, config.md, layer.md).
 """
@@ -50,15 +50,14 @@ def build_image(
     *,
     gzip_level: int | None = 1,
 ) -> Descriptor:
-    """Write an image into the layout directory `layout` (made when missing) and name it `name` in its index.
+    """Write an image into the directory `layout`, which is created if necessary, and list it as `name` in its index.
 
-    `platforms` maps each architecture in Go's words (`amd64`) to its layers, lowest first. A layer may be a
-    generator: it is read once, file by file. Real files keep their executable bit. `gzip_level` is 0 to 9, or
-    None for layers that are not compressed.
+    `platforms` maps each architecture, as Go names it (`amd64`), to its layers, lowest first. A layer may be a
+    generator: it is read once, file by file. Real files keep their executable bit. `gzip_level` is 0 to 9, or None for
+    uncompressed layers.
 
-    Returns what `name` now means: a manifest, or an image index when there are several architectures. An
-    older image of that name loses it. Raises `OSError`; then `name` means what it did before, and the
-    layers that were already written stay.
+    Returns the descriptor of the manifest, or of an image index if there are several architectures. An older image
+    loses the name. After an `OSError`, the name is unchanged, and the layers that were already written remain.
     """
     assert platforms, "an image has at least one architecture"
     blobs = layout / "blobs" / "sha256"
@@ -172,7 +171,7 @@ def _as_json(descriptor: Descriptor) -> dict[str, Any]:
 
 
 class _Measured:
-    """A writer that passes bytes on, and counts and hashes what passes."""
+    """A writer that counts and hashes the bytes that it forwards."""
 
     def __init__(self, out: IO[bytes] | gzip.GzipFile | tempfile._TemporaryFileWrapper[bytes]) -> None:
         self._out = out
@@ -191,5 +190,5 @@ class _Measured:
         return self._out.write(data)
 
     def flush(self) -> None:
-        """Pass on what is held back (the compressor asks for it)."""
+        """Flush the underlying writer. The compressor calls this."""
         self._out.flush()

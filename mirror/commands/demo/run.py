@@ -1,12 +1,12 @@
-"""`skvaller demo`: the whole of Skvaller on one machine, with nothing but Python.
+"""Runs `skvaller demo`, which shows Skvaller on one machine and needs only Python.
 
-A registry with an image that was just built, and four agents of a cluster of their own, all on loopback. A client
-pulls as a container runtime does: on node-a (from the registry), on node-b (from node-a), and, when the registry is
-stopped, on node-c (from both). node-d fetches the image ahead, and has it when the client pulls there. The agents are
-the product's, processes started as `skvaller serve` starts them.
+The demo starts a registry with a newly built image, and a cluster of four agents, all on loopback. A client pulls like
+a container runtime: on node-a (from the registry), on node-b (from node-a), and on node-c after the registry has
+stopped (from both). node-d prefetches the image before the client pulls there. The agents are real `skvaller serve`
+processes.
 
-`story` is the order of events and the promises that are checked; `scene` starts and ends the processes; `client` is
-the runtime; `view` is what is seen.
+`story` has the sequence of events and the checks, `scene` starts and stops the processes, `client` pulls, and `view`
+prints.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run_demo(*, once: bool) -> int:
-    """Run the demo; the exit code is 0 if every digest was right and every source as promised.
+    """Run the demo. The exit code is 0 if every object had the right digest and came from the expected source.
 
-    Without `once` it stays up after a success until Ctrl-C. However it ends, its processes and files are gone.
+    Without `once`, a successful demo stays up until Ctrl-C. Its processes and files are removed however it ends.
     """
     return uvloop.run(_until_stopped(once=once))
 
 
 async def _until_stopped(*, once: bool) -> int:
-    """Let the first signal cancel the demo, and ignore further ones: ending takes some seconds at most."""
+    """Cancel the demo at the first signal. Further signals are ignored, because cleaning up takes only seconds."""
     loop = asyncio.get_running_loop()
     story = asyncio.create_task(tell(once=once))
     received: list[int] = []

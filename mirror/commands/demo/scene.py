@@ -1,7 +1,7 @@
-"""What the demo starts, and ends again whatever happens: an image, a registry, and three agents.
+"""Builds the demo's image, and starts and stops its registry and agents.
 
-The registry is the product's own HTTP edge over an image layout directory, in this process, so that its requests and
-bytes can be counted and it can be stopped in the middle. The agents are processes.
+The registry is the mirror's own OCI API over an image layout directory. It runs in this process, so that the demo can
+count its requests and bytes and stop it halfway. The agents are separate processes.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ LOOPBACK: Final = "127.0.0.1"
 
 LAYERS: Final = 6
 IMAGE_BYTES_MAX: Final = 48_000_000
-"""Files are taken up to this sum, none larger than a layer's share of it. Each of the five copies of the image takes
-that much disk space while the demo runs."""
+"""The limit for all files in the image. No file may exceed one layer's share of it. Each of the five copies of the
+image takes this much disk space while the demo runs.
+"""
 
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 5.0
@@ -53,11 +54,11 @@ LOG_LINES_SHOWN: Final = 20
 
 
 class SceneError(Exception):
-    """Something did not start, or stopped on its own; says what, with the end of its log."""
+    """A process did not start, exited or timed out. The message includes the end of its log or output."""
 
 
 def build_demo_image(layout: Path) -> int:
-    """Build an image from the files of Python's standard library; how many bytes of files are in it."""
+    """Build an image from the files of Python's standard library. Returns the total size of those files."""
     root = Path(sysconfig.get_path("stdlib"))
     layers: list[list[tuple[str, bytes | Path]]] = [[] for _ in range(LAYERS)]
     sizes = [0] * LAYERS
@@ -81,29 +82,29 @@ def _library_files(root: Path) -> list[Path]:
 
 
 class DemoRegistry:
-    """The upstream registry, in this process; counts what it is asked and what it sends."""
+    """The upstream registry, run in this process. It counts its requests and the bytes that it sends."""
 
     def __init__(self, layout: Path) -> None:
-        app = create_registry(OciLayout(layout, sys.maxsize), self, [Middleware(_AlwaysNamed)])
+        app = create_registry(OciLayout(layout, sys.maxsize), self, [Middleware(_AddNamespace)])
         self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S)
         self._serving: asyncio.Task[None] | None = None
         self.requests = 0
         self.bytes = 0
 
     def noted(self, step: Step) -> None:
-        """A registry has one source (see `mirror.core.content.trace.Observer`)."""
+        """Ignore a step: this registry has only one source."""
 
     def answered(self, answer: ResponseRecord) -> None:
         """Count a request."""
         self.requests += 1
 
     def ended(self, answer: ResponseRecord) -> None:
-        """Count the bytes of an answer."""
+        """Count the bytes of a response."""
         self.bytes += answer.progress()
 
     @property
     def url(self) -> str:
-        """Where it listens."""
+        """The registry's URL."""
         assert self._server.socket is not None
         return f"http://{LOOPBACK}:{self._server.socket.getsockname()[1]}"
 
@@ -116,15 +117,15 @@ class DemoRegistry:
         await self.stop()
 
     async def stop(self) -> None:
-        """Close its port; from now on connections are refused."""
+        """Close the registry's port, so that connections are refused."""
         if self._serving is not None:
             self._server.stop()
             await self._serving
             self._serving = None
 
 
-class _AlwaysNamed:
-    """Nobody tells a registry its own name, so the mirror's HTTP edge is told it here."""
+class _AddNamespace:
+    """Adds `?ns=` to every request. The mirror's API needs it, but agents do not send it to a registry."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -135,7 +136,7 @@ class _AlwaysNamed:
 
 
 class Agent:
-    """One agent: a process that runs `skvaller serve` with everything it keeps below `directory`."""
+    """A `skvaller serve` process that keeps all its files in `directory`."""
 
     def __init__(self, name: str, directory: Path, ports: Sequence[int], zone: str = "") -> None:
         self.name = name
@@ -152,7 +153,7 @@ class Agent:
     async def start(
         self, *, seeds: str, registry_url: str, secret_file: Path | None = None, push: bool = False
     ) -> None:
-        """Start the process; `ready` waits until it answers."""
+        """Start the process, without waiting until it responds."""
         self.secret_file = secret_file or self.secret_file
         settings = {
             "name": self.name,
@@ -173,7 +174,7 @@ class Agent:
             "push-dir": self._pushed,
         } | ({"seeds": seeds} if seeds else {})
         flags = [text for name, value in settings.items() for text in (f"--{name}", str(value))]
-        # What the operator set for a real agent is not meant for these.
+        # Do not pass on settings that are meant for a real agent on this machine.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
         with self._log.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -187,11 +188,11 @@ class Agent:
 
     @property
     def pid(self) -> int | None:
-        """Its process, once started."""
+        """The process ID, or None before the start."""
         return self._process.pid if self._process else None
 
     async def gauge(self, session: aiohttp.ClientSession, name: str) -> float | None:
-        """The value of one of its metrics, or None while it does not answer. Raises `SceneError` when it ended."""
+        """The value of a metric, or None while the agent does not respond. Raises `SceneError` if it has exited."""
         self.check_alive()
         with suppress(aiohttp.ClientError, TimeoutError):
             async with session.get(f"{self.metrics_url}/metrics") as response:
@@ -212,7 +213,7 @@ class Agent:
         return "\n".join(self._log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
 
     async def stop(self) -> None:
-        """End the process: by SIGTERM, and by SIGKILL if that takes too long."""
+        """Stop the process with SIGTERM, and with SIGKILL if that takes too long."""
         if self._process is None:
             return
         with suppress(ProcessLookupError):
@@ -229,9 +230,9 @@ class Agent:
 async def running_agents(
     names: Sequence[str], directory: Path, registry_url: str, zones: Sequence[str] = ("",), *, push: bool = False
 ) -> AsyncIterator[list[Agent]]:
-    """Agents of these names in one cluster, in these zones by turns, ended on the way out.
+    """Run a cluster of agents with these names, assigned to `zones` round-robin, and stop them on exit.
 
-    Raises `SceneError` when one does not start.
+    Raises `SceneError` if one does not start.
     """
     secret_file = directory / "secret"
     secret_file.touch(mode=0o600)
@@ -252,7 +253,7 @@ async def running_agents(
 
 
 async def prefetch(asked: Agent, wanted: Agent) -> None:
-    """Have one agent tell another one to fetch the image, with the command for that. Raises `SceneError`."""
+    """Run `skvaller prefetch` at the agent `asked`, so that `wanted` fetches the image. Raises `SceneError`."""
     words = ("prefetch", f"{REPOSITORY}:{TAG}", "--nodes", wanted.name, "--wait", "--timeout", "60s")
     await _command(asked, words, f"{wanted.name} did not fetch the image")
 
@@ -287,13 +288,13 @@ async def _command(agent: Agent, words: Sequence[str], failure: str) -> None:
         stderr=asyncio.subprocess.STDOUT,
     )
     try:
-        said, _ = await command.communicate()
+        output, _ = await command.communicate()
     finally:
         if command.returncode is None:
             command.kill()
             await command.wait()
     if command.returncode:
-        raise SceneError(f"{failure}:\n{said.decode(errors='replace')}")
+        raise SceneError(f"{failure}:\n{output.decode(errors='replace')}")
 
 
 async def known_everywhere(agents: Sequence[Agent], pairs: int) -> None:
@@ -302,7 +303,7 @@ async def known_everywhere(agents: Sequence[Agent], pairs: int) -> None:
 
 
 async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, timeout_s: float) -> None:
-    """Wait until the gauge `name` of every agent reaches `wanted`. `goal` says in words what that means."""
+    """Wait until the gauge `name` of every agent reaches `wanted`. `goal` describes that for the error message."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout_s)) as session:
         for agent in agents:
             value: float | None = None

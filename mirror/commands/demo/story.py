@@ -1,4 +1,4 @@
-"""The demo's story, and what it promises: each pull is timed, counted and held against what should have served it."""
+"""The demo's sequence of events. Each pull is timed, and checked against the source that should have served it."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 NODES: Final = ("node-a", "node-b", "node-c")
 AHEAD: Final = "node-d"
-"""Gets the image before anybody pulls it there."""
+"""The node that prefetches the image before it is pulled there."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
-    """One pull through one node: its objects, its time in seconds, and what it cost the registry."""
+    """One pull through one node: its objects, its duration, and the load that it put on the registry."""
 
     node: str
     objects: Sequence[Fetched]
@@ -49,14 +49,14 @@ class Pulled:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A promise, and whether it was kept."""
+    """A statement about the demo's result, and whether it was true."""
 
     text: str
     held: bool
 
 
 async def tell(*, once: bool, view: View | None = None) -> int:
-    """Run the story from the first file to the last; returns the exit code."""
+    """Run the demo in a temporary directory, and return the exit code."""
     view = view or View()
     with tempfile.TemporaryDirectory(prefix="skvaller-demo-") as name:
         try:
@@ -73,7 +73,7 @@ async def _tell(directory: Path, view: View, *, once: bool) -> int:
     try:
         size = await asyncio.shield(building)
     except asyncio.CancelledError:
-        await asyncio.wait([building])  # else its thread would write into the directory while that is removed
+        await asyncio.wait([building])  # otherwise its thread would write to the directory during its removal
         raise
     async with DemoRegistry(layout) as registry:
         view.say(f"The registry {registry.url} has it ({size / 1e6:.0f} MB of files). Starting {len(NODES) + 1} agents")
@@ -87,7 +87,7 @@ async def _tell(directory: Path, view: View, *, once: bool) -> int:
             kept = all(claim.held for claim in claims)
             if kept and not once:
                 view.invite(agents, pulls[-1].objects[-1])
-                with suppress(asyncio.CancelledError):  # Ctrl-C is the end that was asked for
+                with suppress(asyncio.CancelledError):  # Ctrl-C is the normal way to end
                     await asyncio.Event().wait()
             return 0 if kept else 1
 
@@ -113,7 +113,7 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
                 each.check_alive()
             raise
         ended = time.perf_counter()
-        # What a tag means is noted by those alone who heard it from the registry.
+        # Only nodes that resolved the tag at the registry advertise it.
         pairs += len(objects) + (1 if agent.name in NODES[:-1] else 0)
         await known_everywhere(agents, pairs)
         pulls.append(Pulled(agent.name, objects, ended - started, registry.requests - requests, registry.bytes - size))
@@ -133,7 +133,7 @@ async def _load_and_pull(agents: Sequence[Agent], directory: Path, view: View) -
 
 
 def check(pulls: Sequence[Pulled]) -> list[Claim]:
-    """What the pulls show."""
+    """Check the digests, the sources and the registry traffic of the four pulls."""
     first, second, third, fourth = pulls
     size = sum(fetched.size for fetched in first.objects)
     return [

@@ -1,4 +1,4 @@
-"""What the demo shows: progress bars on a terminal, plain lines elsewhere, and a table at the end."""
+"""Prints the demo: progress bars on a terminal, plain lines elsewhere, and a table at the end."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class View:
         self._console = console or Console(highlight=False, soft_wrap=True)
 
     def say(self, text: str) -> None:
-        """A line of the story."""
+        """Print a line."""
         self._console.print(escape(text))
 
     @contextmanager
@@ -46,7 +46,7 @@ class View:
             yield _Bars(bars)
 
     def table(self, pulls: Sequence[Pulled]) -> None:
-        """What served each pull, and what it cost the registry."""
+        """Print the source of each pull, and the load that it put on the registry."""
         table = Table(title=f"{REPOSITORY}:{TAG}", title_justify="left")
         for heading in ("node", "served by", "bytes", "ms", "registry: requests", "registry: bytes"):
             table.add_column(heading, justify="left" if heading in {"node", "served by"} else "right")
@@ -58,16 +58,16 @@ class View:
         self._console.print(table)
 
     def claims(self, claims: Sequence[Claim]) -> None:
-        """What was promised, and whether it was so."""
+        """Print each claim, and whether it was true."""
         for claim in claims:
             self.say(f"{'yes' if claim.held else 'NO ':3}  {claim.text}")
 
     def page(self, agent: Agent) -> None:
-        """Where to watch."""
+        """Print the address of the live page."""
         self.say(f"Watch it: {agent.url}/-/")
 
     def invite(self, agents: Sequence[Agent], layer: Fetched) -> None:
-        """What can be tried while everything stays up."""
+        """Print commands that the user can try while the agents stay up."""
         last = agents[-1]
         blob = f"{last.url}/v2/{REPOSITORY.name}/blobs/{layer.digest}?ns={REPOSITORY.registry}"
         image = f"docker://{last.url.removeprefix('http://')}/{REPOSITORY}:{TAG}"
@@ -82,7 +82,7 @@ class View:
 
 
 def _program() -> str:
-    """How this program was called."""
+    """The command that starts this program."""
     called = Path(sys.argv[0])
     return sys.argv[0] if called.name == "skvaller" else f"{sys.executable} -m mirror"
 

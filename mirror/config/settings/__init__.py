@@ -1,1 +1,1 @@
-"""What an operator can set, and how it is read: flags, environment variables, the TOML file."""
+"""The agent's settings, and how they are read from flags, environment variables and the TOML file."""

@@ -1,4 +1,4 @@
-"""Where the agent of a plain machine has its files, and where it listens for those who ask it something."""
+"""Finds the files and the client port of the agent on this machine, so that commands need no flags for them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STATE_DIRECTORY: Final = Path("/var/lib/skvaller")
 
 
 def client_url() -> str:
-    """The client port of this machine's agent."""
+    """The URL of the client port of this machine's agent."""
     return url_of(configured("client_address") or "127.0.0.1", configured("client_port") or 29990)
 
 
@@ -37,5 +37,5 @@ def configured(name: str) -> str:
 
 
 def url_of(address: str, port: object) -> str:
-    """The URL of an agent that listens for clients there."""
+    """The URL of an agent with this client address and port."""
     return f"http://{f'[{address}]' if ':' in address else address}:{port}"

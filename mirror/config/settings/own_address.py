@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
 
 ANYWHERE: Final = ("192.0.2.1", "2001:db8::1")
-"""Addresses for documentation (RFC 5737, RFC 3849), which only a default route leads to."""
+"""Documentation addresses (RFC 5737, RFC 3849). Only a default route matches them."""
 SEEDS_MAX: Final = 4
-"""How many seeds are looked up."""
+"""The maximum number of seeds whose routes are looked up."""
 CHECK_S: Final = 10.0
 NOT_FOUND: Final = "this machine has no route to a seed and no default route: set its address, as in --address 10.0.0.7"
 _IPV6_ADDR_PREFERENCES: Final = 72
@@ -52,7 +52,7 @@ async def with_own_address(settings: Settings) -> Settings:
 
 
 async def watch_address(settings: Settings, changed: Callable[[], None]) -> None:
-    """Call `changed` once the machine has another address than the one that was detected for `settings`."""
+    """Call `changed` when the machine's address is no longer the one that was detected for `settings`."""
     while True:
         await asyncio.sleep(to_tick(CHECK_S))
         if new := await in_thread_or_here(successor, settings.address, settings.seeds):
@@ -67,13 +67,13 @@ def detect(seeds: Sequence[str]) -> str:
 
 
 def successor(address: str, seeds: Sequence[str]) -> str:
-    """The address that has replaced `address`, or "". A link or a name server that is down changes nothing. Blocks."""
+    """The address that has replaced `address`, or "". A link or name server that is down is no change. Blocks."""
     found = _sources(_hosts(seeds)) or ([] if is_assigned(address) else _sources(ANYWHERE))
     return found[0] if found and address not in found else ""
 
 
 def is_assigned(address: str) -> bool:
-    """Whether this machine has the address. In doubt it has."""
+    """Whether this machine has the address. Returns True if that cannot be determined."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))
@@ -96,7 +96,10 @@ def source_addresses(host: str) -> list[str]:
 
 
 def _sources(hosts: Iterable[str]) -> list[str]:
-    """Without those that no other machine can use: Debian resolves a machine's own name to 127.0.1.1."""
+    """The source addresses for these hosts that other machines can use.
+
+    That excludes loopback, which occurs because Debian resolves a machine's own name to 127.0.1.1, and IPv6 link-local.
+    """
     found = [ip_address(address) for host in hosts for address in source_addresses(host)]
     return [str(each) for each in found if not each.is_loopback and not (each.version == 6 and each.is_link_local)]
 

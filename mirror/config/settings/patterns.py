@@ -1,6 +1,6 @@
 """Finds the patterns in registry rules that can never match, so that they are refused instead of ignored.
 
-A pattern can match if filling in its wildcards gives a valid name, and no earlier pattern matches all that it does.
+A pattern can match if filling in its wildcards gives a valid name, and no earlier pattern matches everything it does.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 _WILDCARD: Final = re.compile(r"[*?]|\[!?\]?[^\]]*\]")
-"""In a pattern of images. In a pattern of registries, brackets enclose an IPv6 address."""
+"""A wildcard in an image pattern. In a registry pattern, brackets enclose an IPv6 address instead."""
 _STAR_FILLERS: Final = ("1", "", "[1", "1]")
 
 
@@ -33,7 +33,7 @@ def matches_some_image(pattern: str) -> bool:
 def hiding_registry_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
     """An earlier pattern that takes precedence for every registry that this one matches.
 
-    Patterns with a port precede those without, and `*` comes last, wherever they stand in the file.
+    Patterns with a port precede those without, and `*` comes last, regardless of their order in the file.
     """
     rivals = (each for each in earlier if "*" not in {each, pattern} and (":" in each) == (":" in pattern))
     return next((each for each in rivals if _includes(each, pattern)), None)
@@ -50,7 +50,7 @@ def hiding_image_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
 
 
 def _includes(wide: str, narrow: str) -> bool:
-    """Whether `wide` certainly matches all that `narrow` does."""
+    """Whether `wide` certainly matches everything that `narrow` matches."""
     if "[" in wide + narrow or ("?" in wide and "*" in narrow):
         return wide in {narrow, "*"}
     return fnmatchcase(narrow, wide)

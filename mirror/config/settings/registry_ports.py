@@ -1,9 +1,9 @@
-"""Ports of the client face that stand for one registry each, for clients that do not say which one they mean.
+"""Parses `registry_ports`: extra client ports that each serve one registry, for clients that do not name it.
 
-podman, skopeo and their kin can be led to a path that begins with the registry's name. But there they are never asked
-who they are, since that is settled at `/v2/`, which is one for all; so registries that want a token, were it a public
-one (Docker Hub), give them nothing. At a port of its own the registry's own challenge stands at `/v2/`, a registry may
-have a port in its name, and credentials that are noted for the port are used.
+podman, skopeo and similar clients can instead use a path that starts with the registry's name. However, they learn how
+to authenticate from `/v2/`, which all such paths share, so they never request a token. Registries that require one even
+for public images (Docker Hub) then refuse them. On a port of its own, `/v2/` returns that registry's challenge, the
+registry's name may include a port, and the client uses the credentials that it has stored for the port.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.options import read_port, words
 
 REGISTRY_PORTS_MAX: Final = 16
-"""Each is a listening socket with connections of its own."""
+"""Each one is a listening socket with its own connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class RegistryPort:
-    """One port and the registry that it stands for."""
+    """A port and the registry that it serves."""
 
     registry: str
     port: int
@@ -30,7 +30,7 @@ class RegistryPort:
 
 
 def read_registry_ports(text: str) -> tuple[RegistryPort, ...]:
-    """Read `NAME=PORT`, several with commas or white space. Raises ValueError that says what is allowed."""
+    """Parse `NAME=PORT` items separated by commas or white space. Raises ValueError, which says what is allowed."""
     ports = []
     for word in words(text):
         name, _, port = word.rpartition("=")

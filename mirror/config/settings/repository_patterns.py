@@ -1,4 +1,4 @@
-"""A setting that is switched on for all repositories, or for those in a list of patterns."""
+"""Parses a setting that is on for all repositories, off, or on for a list of repository patterns."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ def read_repositories(text: str) -> tuple[str, ...]:
     """Patterns for the full names of repositories, in which `*` matches any text. Raises ValueError."""
     with suppress(ValueError):
         return (ALL,) if read_flag(text.strip()) else ()
-    patterns = tuple(dict.fromkeys(map(_in_full, words(text))))
+    patterns = tuple(dict.fromkeys(map(_full_pattern, words(text))))
     if len(patterns) > IMAGES_MAX:
         raise ValueError(f"at most {IMAGES_MAX} repositories")
     return patterns
 
 
-def _in_full(pattern: str) -> str:
+def _full_pattern(pattern: str) -> str:
     if "@" in pattern or ":" in pattern.rpartition("/")[2]:
         raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})")
     if "/" not in pattern and is_registry(pattern):

@@ -1,4 +1,4 @@
-"""Files that only the agent's user should read: who reads the cluster secret is a member, and gets private images."""
+"""Finds secret files that other users can access. With the cluster secret, they could join and pull private images."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def _secret_files(settings: Settings) -> Iterator[Path]:
 
 
 def _is_exposed(file: Path) -> bool:
-    """Whether others may use the file, and all directories above it let them through."""
+    """Whether other users can read or write the file, and can traverse all directories above it."""
     try:
         real = file.resolve(strict=True)
         others = real.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH)
         return bool(others) and all(directory.stat().st_mode & stat.S_IXOTH for directory in real.parents)
     except OSError:
-        return False  # whoever reads it says so
+        return False  # the code that reads the file reports the error

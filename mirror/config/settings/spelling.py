@@ -1,4 +1,4 @@
-"""What was probably meant where a name is allowed, or passed over, and does not do what it seems to."""
+"""Suggests the intended name for a misspelled setting, variable, command, flag or registry."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-_BEGINNING: Final = "SKV"
-_OF_SERVICE: Final = re.compile(r"\w+_(?:SERVICE_(?:HOST|PORT)(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP|SCTP)(?:_\w+)?)?)")
-"""What Kubernetes calls the variables that it makes for each Service, which may have the product's name."""
+_PREFIX: Final = "SKV"
+_SERVICE_VARIABLE: Final = re.compile(r"\w+_(?:SERVICE_(?:HOST|PORT)(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP|SCTP)(?:_\w+)?)?)")
+"""The variables that Kubernetes creates for each Service. They start with our prefix if a Service is called
+skvaller.
+"""
 _HOSTS_OF_DOCKER_HUB: Final = {"docker.com", "hub.docker.com", "registry-1.docker.io", "registry.hub.docker.com"}
 
 
 def question(name: str, known: Collection[str]) -> str:
-    """Asks whether the nearest of the known names was meant, with a space in front; "" when none is near."""
+    """Returns " (did you mean NAME?)" with the nearest known name, or "" if none is close."""
     spellings = {_letters(each): each for each in known}
     return "".join(f" (did you mean {spellings[each]}?)" for each in get_close_matches(_letters(name), spellings, 1))
 
@@ -27,16 +29,16 @@ def _letters(name: str) -> str:
 
 
 def unread_variables(names: Iterable[str], known: Collection[str]) -> list[str]:
-    """A remark on each of an environment's variables that looks like a setting and is none."""
+    """A warning for each environment variable that looks like a setting but is unknown."""
     return [
         f"ignoring unknown setting {name} in the environment{question(name, known)}"
         for name in sorted(names)
-        if name.upper().startswith(_BEGINNING) and name not in known and not _OF_SERVICE.fullmatch(name)
+        if name.upper().startswith(_PREFIX) and name not in known and not _SERVICE_VARIABLE.fullmatch(name)
     ]
 
 
 def other_names(registries: Iterable[str]) -> list[str]:
-    """A remark on each of these registries that is probably meant to be Docker Hub."""
+    """A warning for each of these registries that is probably meant to be Docker Hub."""
     return [
         f'the rules for {name} apply only to images with that name; for Docker Hub, write [registries."docker.io"]'
         for name in sorted(registries)

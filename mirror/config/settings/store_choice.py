@@ -1,10 +1,10 @@
-"""Which store an agent uses when the setting `store` is `auto`: the first of these that is so.
+"""Chooses the store when the setting `store` is `auto`. The first rule that applies decides:
 
-1. `layout_dir` or `layout_bytes_max` was set: the layout.
-2. `layout_dir` has images, as of an agent of before: the layout, so that they are still served.
-3. A containerd answers that serves pods, or has images: containerd. (Docker's own has neither, and a user who may not
-   use its socket gets no answer.)
-4. The layout.
+1. `layout_dir` or `layout_bytes_max` is set: the OCI layout.
+2. `layout_dir` has images from an earlier run: the OCI layout, so that they are still served.
+3. containerd responds, and serves pods or has images: containerd. (The containerd behind Docker's classic store does
+   neither, and a user without access to its socket gets no response.)
+4. Otherwise: the OCI layout.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ _DEFAULTS: Final = {each.name: each.default for each in fields(Settings)}
 
 
 async def choose_store(settings: Settings) -> tuple[str, str]:
-    """The store to use, and why; the reason is empty when the operator chose."""
+    """The store to use, and why. The reason is empty if the operator chose the store."""
     if settings.store != AUTO:
         return settings.store, ""
     if name := wants_layout(settings):
         return LAYOUT, f"{name} is set"
     if has_blobs(settings.layout_dir):
         return LAYOUT, f"{settings.layout_dir} already has images"
-    if await _has_images(settings.containerd_socket) or await _comes(settings.containerd_socket):
+    if await _has_images(settings.containerd_socket) or await _wait_for_containerd(settings.containerd_socket):
         return CONTAINERD, f"it runs at {settings.containerd_socket}"
     return LAYOUT, f"no containerd with images answers at {settings.containerd_socket}"
 
 
 def wants_layout(settings: Settings) -> str:
-    """The name of a setting by which the operator asks for the layout; "" if none does."""
+    """The name of a layout setting that differs from its default, or ""."""
     return next((name for name in ("layout_dir", "layout_bytes_max") if getattr(settings, name) != _DEFAULTS[name]), "")
 
 
@@ -57,10 +57,10 @@ def has_blobs(directory: Path) -> bool:
         return False
 
 
-async def _comes(socket: Path) -> bool:
-    """Wait for a containerd that starts later than this agent when the machine does: the choice lasts."""
+async def _wait_for_containerd(socket: Path) -> bool:
+    """Wait for containerd while the machine boots. It may start after the agent, and the store is chosen only once."""
     if os.geteuid() != 0:
-        return False  # the socket is root's
+        return False  # only root can use the socket
     deadline = time.monotonic() + WAIT_S
     while _is_booting() and shutil.which("containerd") and time.monotonic() < deadline:
         await asyncio.sleep(LOOK_S)
@@ -75,7 +75,7 @@ def _is_booting() -> bool:
 
 async def _has_images(socket: Path) -> bool:
     """Whether the containerd at `socket` serves pods, or has images."""
-    if not os.path.exists(socket):  # noqa: ASYNC240, PTH110 (false also where this user may not look)
+    if not os.path.exists(socket):  # noqa: ASYNC240, PTH110 (unlike Path.exists, false without permission)
         return False
     from mirror.stores.containerd.runtime import NoCriError, open_runtime  # noqa: PLC0415 (loads gRPC)
 

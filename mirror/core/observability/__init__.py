@@ -1,1 +1,1 @@
-"""Metrics, the log, and what became of the last requests."""
+"""Metrics, the log, and the journal of recent requests."""

@@ -1,4 +1,4 @@
-"""The numbers that the gossip node keeps itself, in Prometheus' terms; they are read at each scrape."""
+"""Exports the gossip node's own counters and gauges as Prometheus metrics. They are read at each scrape."""
 
 from __future__ import annotations
 
@@ -67,5 +67,5 @@ class GossipCollector(Collector):
 
 
 def _help(texts: Mapping[str, str], name: str) -> str:
-    # A number without a text is a defect, which a test finds; it must not cost the whole scrape.
+    # A missing help text is a bug that a test finds. It must not fail the whole scrape.
     return texts.get(name, name.replace("_", " "))

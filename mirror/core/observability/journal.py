@@ -1,11 +1,10 @@
-"""What became of the last requests: so that it can be told afterwards what was pulled, from where, and why.
+"""Records recent requests, so that the log, the page and the commands can show what was pulled, from where, and why.
 
-A journal listens at the HTTP edge (`mirror.core.content.trace.Observer`) and passes on what it hears. Of each answer it
-keeps an entry and writes one line to the log: no credentials, no bytes. It also knows the answers that are being given
-now.
+The journal observes the HTTP listeners (`mirror.core.content.trace.Observer`) and forwards each event to the next
+observer. It makes an entry and a log line for each response. Entries contain neither credentials nor content.
 
-It keeps the latest `RECENT_MAX` entries of content in their order, and for each object and tag that the runtime asked
-for the last one, of `ENTRIES_MAX`.
+It keeps the responses in progress, the latest `RECENT_MAX` responses with content, and the last response for each of
+the `ENTRIES_MAX` objects and tags that local clients requested most recently.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.journal")
 
 ENTRIES_MAX: Final = 2048
-"""About 2 MB. A pull of an image makes about ten."""
+"""About 2 MB of memory. A pull of an image makes about ten entries."""
 RECENT_MAX: Final = 512
 MESSAGE_CHARACTERS_MAX: Final = 500
 RATE_BYTES_MIN: Final = 1_000_000
@@ -38,18 +37,27 @@ RATE_BYTES_MIN: Final = 1_000_000
 SLOW_START_S: Final = 1.0
 """The log mentions a wait for the first byte only if it took this long."""
 PIECE: Final = "piece"
-"""What is given in pieces is seen while it is given, and not kept."""
+"""The `face` of pieces sent to peers. They are listed while in progress, but not kept afterwards."""
 
 
-@dataclass(slots=True)  # not frozen, which would take three times as long to make for each answer
+@dataclass(slots=True)  # not frozen, which would make creating one three times as slow
 class Entry:
-    """One answer: when (Unix time), what, after how many seconds it began, who gave the content, or why nobody did.
+    """One response. The field names are JSON keys of the log and of the local API.
 
-    `number` grows by one with each entry of content. `face` is `client`, `peer`, or `piece` for what a peer gets in
-    pieces; `reader` names the member that asked. `steps` are the sources that were left, in words. `duration_s` and
-    `bytes` are those of the whole answer. For `source_s` of it more content was waited for after the first byte; the
-    rest of the time the client took. `tag` is set on the manifest that starts a pull by tag. `resolved` is the digest
-    with which a HEAD for a tag was answered.
+    | field | meaning |
+    |---|---|
+    | `at` | when the request arrived, in Unix time |
+    | `seconds`, `duration_s` | the time until the first byte, and until the last |
+    | `source_s` | the time spent waiting for the source after the first byte; the rest was spent on the client |
+    | `source`, `holder` | where the content came from, and the peer's name if it came from one |
+    | `message` | why there was no content |
+    | `number` | grows by one with each finished response that had content |
+    | `face` | the listener: `client`, `peer`, or `piece` for a piece sent to a peer |
+    | `reader` | the member that sent the request |
+    | `size`, `bytes` | the size of the object, and how many bytes were sent |
+    | `steps` | messages about the sources that were tried |
+    | `tag` | set on the manifest that starts a pull by tag |
+    | `resolved` | the digest that a HEAD request for a tag returned |
     """
 
     at: float
@@ -77,12 +85,12 @@ class Entry:
     resolved: str = ""
 
     def __str__(self) -> str:
-        """The entry in one line for people."""
+        """The entry as a log line."""
         return _line(self)
 
 
 class Journal:
-    """The entries, and the answers that are being given now."""
+    """The recent responses, and those in progress."""
 
     def __init__(self) -> None:
         self._last: OrderedDict[tuple[str, str], Entry] = OrderedDict()
@@ -93,39 +101,39 @@ class Journal:
         """Tags by repository and digest, from a runtime's HEAD for the tag until its GET for the digest."""
 
     def face(self, name: str, then: Observer) -> FaceJournal:
-        """The observer of one HTTP face, `client`, `peer` or `piece`; it passes on what it hears."""
+        """The observer for one listener (`client`, `peer` or `piece`). It forwards every event to `then`."""
         return FaceJournal(self, name, then)
 
     def last(self, registry: str, path: str) -> Entry | None:
-        """The last answer about `<name>/manifests/<reference>` or `<name>/blobs/<digest>` of a registry."""
+        """The last response for `<name>/manifests/<reference>` or `<name>/blobs/<digest>` of a registry."""
         return self._last.get((registry, path))
 
     def recent(self, after: int = 0, limit: int = RECENT_MAX) -> list[Entry]:
-        """The latest entries of content, the newest first, as far as they are newer than the number `after`."""
+        """The latest responses with content whose number is above `after`, newest first."""
         return list(islice((entry for entry in reversed(self._recent) if entry.number > after), limit))
 
     def running(self) -> Iterator[Entry]:
-        """The answers that are being given now, as far as they are."""
+        """The responses in progress, with their progress so far."""
         for answer, face in self._running.items():
             yield _entry(answer, face, 0)
 
     def begin(self, answer: ResponseRecord, face: str) -> None:
-        """A status line goes out."""
+        """Record that a status line is sent. A response without content is logged now, and any other when it ends."""
         if answer.content is not None:
             self._running[answer] = face
         elif answer.request is not None:
             entry = _entry(answer, face, 0)
             if face == "client":
-                self._note(answer.request, entry)
+                self._remember(answer.request, entry)
                 if answer.described:
-                    self._note_tag(entry, str(answer.described))
+                    self._remember_tag(entry, str(answer.described))
             _write(_level(entry), entry)
 
     def end(self, answer: ResponseRecord, face: str) -> None:
-        """The content has been sent, or source or client broke off."""
+        """Record that the content was sent in full, or that the source or the client aborted."""
         self._running.pop(answer, None)
         assert answer.request is not None
-        if face == PIECE:  # there are a hundred of each object
+        if face == PIECE:  # an object has about a hundred pieces
             log.debug("%s", _entry(answer, face, 0))
             return
         self._number += 1
@@ -134,10 +142,10 @@ class Journal:
         if face == "client":
             resolved_from = self._tags.pop((entry.repository, entry.digest), "")
             entry.tag = entry.tag or resolved_from
-            self._note(answer.request, entry)
+            self._remember(answer.request, entry)
         _write(logging.INFO, entry)
 
-    def _note_tag(self, entry: Entry, digest: str) -> None:
+    def _remember_tag(self, entry: Entry, digest: str) -> None:
         self._tags.pop((entry.repository, digest), None)
         if entry.tag:
             entry.resolved = digest
@@ -145,7 +153,7 @@ class Journal:
             if len(self._tags) > RECENT_MAX:
                 self._tags.popitem(last=False)
 
-    def _note(self, request: Request, entry: Entry) -> None:
+    def _remember(self, request: Request, entry: Entry) -> None:
         key = (request.repository.registry, f"{request.repository.name}/{entry.kind}/{entry.reference}")
         self._last[key] = entry
         self._last.move_to_end(key)
@@ -154,7 +162,7 @@ class Journal:
 
 
 class FaceJournal:
-    """Writes what one face does into the journal, then tells the next observer."""
+    """Records one listener's responses in the journal, and forwards each event to the next observer."""
 
     def __init__(self, journal: Journal, face: str, then: Observer) -> None:
         self._journal = journal
@@ -162,16 +170,16 @@ class FaceJournal:
         self._then = then
 
     def noted(self, step: Step) -> None:
-        """A step was taken; the trace has it."""
+        """Forward a step. The entry gets it later from the request's trace."""
         self._then.noted(step)
 
     def answered(self, answer: ResponseRecord) -> None:
-        """A status line goes out."""
+        """Record and forward the start of a response."""
         self._journal.begin(answer, self._face)
         self._then.answered(answer)
 
     def ended(self, answer: ResponseRecord) -> None:
-        """The content has been sent, or source or client broke off."""
+        """Record and forward the end of a response."""
         self._journal.end(answer, self._face)
         self._then.ended(answer)
 
@@ -180,7 +188,7 @@ def _entry(answer: ResponseRecord, face: str, number: int) -> Entry:
     request, content = answer.request, answer.content
     assert request is not None
     since_s = time.monotonic() - answer.began_at
-    return Entry(  # by position: with so many names the call takes twice as long
+    return Entry(  # positional, because keywords would double the time of this call
         time.time() - since_s,
         answer.method,
         answer.status,
@@ -212,7 +220,11 @@ def _write(level: int, entry: Entry) -> None:
 
 
 def _level(entry: Entry) -> int:
-    """A HEAD for a digest, and a refusal that is the registry's own, are part of every pull."""
+    """The log level of a response without content.
+
+    Resolved tags and fallbacks to the registry are logged by default. A HEAD for a digest and the registry's own
+    challenge are part of every pull, and are logged only for debugging.
+    """
     return logging.INFO if entry.resolved or entry.source == "aside" else logging.DEBUG
 
 

@@ -1,11 +1,9 @@
-"""How an agent writes its log: for people or as JSON, one line an event, and not the same warning without end.
+"""Configures the agent's log: one line per event, as text or JSON, with a rate limit for repeated warnings.
 
-What others say (names, reasons, paths) gets into messages, so what is not printable is escaped: nobody can write a line
-of their own into the log, or speak to the terminal on which it is read.
+Messages contain text from other parties, such as names, reasons and paths. Unprintable characters are escaped, so that
+such text cannot forge a log line or send control codes to a terminal. Credentials are removed from all URLs.
 
-URLs are written without the credentials in them, whoever put them into a message.
-
-A record may have `fields` (`extra={"fields": ...}`, a dataclass): facts beside its text, which the JSON has by name.
+A record may have `fields` (`extra={"fields": ...}`, a dataclass). The JSON format writes each of them as a key.
 """
 
 from __future__ import annotations
@@ -27,12 +25,13 @@ if TYPE_CHECKING:
 
 WARNINGS_MAX: Final = 10
 WINDOW_S: Final = 60.0
-"""At most so many warnings and errors of one kind (one place in the code) are written within the window. The first one
-after it says how many were left out."""
+"""At most `WARNINGS_MAX` warnings and errors with the same format string are written within this time. The first one
+after the window says how many were left out.
+"""
 KINDS_MAX: Final = 256
 LATE_S: Final = 0.05
 LATE_MAX: Final = 256
-"""How long, and how many, lines of answers may wait to be written."""
+"""Log lines of responses are buffered for at most `LATE_S`, and at most `LATE_MAX` of them."""
 
 _HUMAN: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
@@ -42,21 +41,21 @@ def configure_logs(level: str, form: str) -> None:
     handler = LateHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if form == "json" else HumanFormatter(_HUMAN))
     handler.addFilter(RateLimit(time.monotonic))
-    # No line has these, and each costs a look-up (docs.python.org, "Logging HOWTO", "Optimization").
+    # The formats use none of these, and each costs time per record (docs.python.org, "Logging HOWTO", "Optimization").
     logging.logThreads = logging.logMultiprocessing = logging.logProcesses = False
-    logging._srcfile = None  # noqa: SLF001 (as it says there)
+    logging._srcfile = None  # noqa: SLF001 (documented there)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)
-    logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
+    logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
 
 
-def _is_no_cancellation(record: logging.LogRecord) -> bool:
+def _is_not_cancellation(record: logging.LogRecord) -> bool:
     """When `grace_s` runs out, uvicorn logs how many responses it cancels, and then a traceback for each."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 class AnswerRecord(logging.LogRecord):
-    """The line of an answer, made of its `fields` alone: where in the code it is written is not looked up."""
+    """The log record of a response. It skips `LogRecord.__init__`, which is slow, and is formatted from `fields`."""
 
     def __init__(self, name: str, level: int, fields: object) -> None:
         self.__dict__ = _EMPTY_RECORD.copy()
@@ -70,9 +69,10 @@ _EMPTY_RECORD: Final = {**vars(logging.LogRecord("", 0, "", 0, "%s", (), None)),
 
 
 class LateHandler(logging.StreamHandler[TextIO]):
-    """Writes the lines that have `fields`, one for each answer, some at a time; before any other line, and at the end.
+    """Buffers the records that have `fields`, one per response, and writes them in batches.
 
-    The client waits for none of them, and several together cost little more than one.
+    Clients then never wait for the log, and a batch costs little more than one line. Any other record flushes the
+    buffer, so the order of lines is kept.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -80,7 +80,7 @@ class LateHandler(logging.StreamHandler[TextIO]):
         self._records: list[logging.LogRecord] = []
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """The line of an answer joins those that wait; no filter is for it."""
+        """Add the record of a response straight to a batch that has begun, without running the filters."""
         if type(record) is AnswerRecord and self.lock is not None:
             with self.lock:
                 if 0 < len(self._records) < LATE_MAX - 1:
@@ -89,10 +89,10 @@ class LateHandler(logging.StreamHandler[TextIO]):
         return bool(super().handle(record))
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line now or soon."""
+        """Write a record now, or buffer it and schedule the write."""
         self._records.append(record)
         if hasattr(record, "fields") and len(self._records) < LATE_MAX:
-            with suppress(RuntimeError):  # outside the event loop nobody would come back to it
+            with suppress(RuntimeError):  # without an event loop, nothing would flush it later
                 loop = asyncio.get_running_loop()
                 if len(self._records) == 1:
                     loop.call_later(LATE_S, self.flush)
@@ -100,24 +100,24 @@ class LateHandler(logging.StreamHandler[TextIO]):
         self.flush()
 
     def flush(self) -> None:
-        """Write what waits."""
+        """Write the buffered records."""
         with self.lock or nullcontext():
             records, self._records = self._records, []
             if records:
                 try:
                     self.stream.write("".join([f"{self.format(record)}\n" for record in records]))
-                except Exception:  # noqa: BLE001 (as logging does it)
+                except Exception:  # noqa: BLE001 (as in logging.StreamHandler)
                     self.handleError(records[-1])
             super().flush()
 
 
 class HumanFormatter(logging.Formatter):
-    """A line of text."""
+    """Formats a record as a line of text."""
 
     _second, _time = 0, ""
 
     def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 (logging's name)
-        """The time of the record; many lines share their second."""
+        """The time of the record. The formatted second is cached, because many lines share it."""
         if int(record.created) != self._second:
             self._second = int(record.created)
             self._time = time.strftime(datefmt or self.default_time_format, time.localtime(self._second))
@@ -129,8 +129,8 @@ class HumanFormatter(logging.Formatter):
             return without_credentials(f"{self.formatTime(record)} {record.levelname} {record.name}: {text}")
         return without_credentials(super().format(record))
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 (logging calls it so)
-        """The record without its traceback."""
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 (logging's name)
+        """The record without its traceback, with unprintable characters escaped."""
         if not record.message.isprintable():
             record.message = "".join(
                 character if character.isprintable() else character.encode("unicode_escape").decode()
@@ -140,7 +140,7 @@ class HumanFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time, level, logger and message, then the record's fields."""
+    """Formats a record as one JSON object: time, level, logger, the record's fields, and the message."""
 
     def format(self, record: logging.LogRecord) -> str:
         """The record as a line."""
@@ -158,12 +158,12 @@ class JsonFormatter(logging.Formatter):
 
 
 def _text(message: str) -> str:
-    """The message in characters that JSON has: bytes that came in a header, and are no text, are escaped."""
+    """Escape the surrogates that stand for undecodable header bytes, because JSON cannot encode them."""
     return message.encode(errors="backslashreplace").decode()
 
 
 class RateLimit(logging.Filter):
-    """Lets at most `WARNINGS_MAX` warnings of a kind pass within `WINDOW_S`; a kind is a text before its arguments."""
+    """Passes at most `WARNINGS_MAX` warnings and errors per `WINDOW_S` for each logger and format string."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Counts what clients get for the second time because it was prefetched, so that "saved" counts an image once.
+"""Counts the content that is served twice because it was prefetched, so that the savings count each image once.
 
 The prefetcher downloads through the client listener like any client. When the runtime then pulls the image, the same
 objects are served again. Without the mirror they would have been downloaded once.
@@ -22,7 +22,7 @@ OBJECTS_MAX: Final = 4096
 
 
 class Repeats:
-    """The `bytes` and `pulls` that were counted for a prefetch and again for the pull that it was made for."""
+    """The `bytes` and `pulls` that were counted once for a prefetch, and again when the runtime pulled the image."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -31,7 +31,7 @@ class Repeats:
         """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
 
     def sent(self, answer: ResponseRecord, size: int) -> None:
-        """Take note of `size` more bytes to a client. Waiting for the response's end would make the total go back."""
+        """Record `size` more bytes sent to a client. Counting only at the end would make the net total decrease."""
         assert answer.content is not None
         digest = answer.content.descriptor.digest
         if digest in self._prefetched and _is_repeat(answer):
@@ -40,7 +40,7 @@ class Repeats:
             self.bytes += repeated
 
     def note(self, answer: ResponseRecord, *, is_pull: bool) -> None:
-        """Take note of a complete response to a client. `is_pull` says that it was counted as the pull of an image."""
+        """Record a complete response to a client. `is_pull` says that it was counted as the pull of an image."""
         if answer.request is None or answer.content is None:
             return
         digest = answer.content.descriptor.digest
@@ -56,6 +56,10 @@ class Repeats:
 
 
 def _is_repeat(answer: ResponseRecord) -> bool:
-    """A second download from the registry cancels itself out. A blob from a peer was deleted here in between."""
+    """Whether the response may repeat a prefetch.
+
+    A second download from the registry does not, because it adds as much to the registry's bytes as to the served ones.
+    Neither does a blob from a peer: this node must have deleted its prefetched copy.
+    """
     assert answer.request is not None
     return answer.source != "upstream" if answer.request.kind is Kind.MANIFEST else answer.source == "store"

@@ -1,4 +1,4 @@
-"""What the live page tells of images and savings, where containerd has the images."""
+"""The images and savings that the live page shows, on nodes with containerd."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.waiting import until
 MEGABYTE = 1_000_000
 
 
-async def test_a_node_without_images_tells_those_of_the_others_and_what_was_saved(lab: Lab) -> None:
+async def test_a_node_without_images_reports_the_clusters_images_and_savings(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry)

@@ -1,4 +1,4 @@
-"""What two real agents tell of one pull: the same id in both logs, and each its part of it."""
+"""Two real agents log their parts of one pull under the same request ID."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from mirror.p2p.peers.headers import ID_HEADER
 from tests.integration.agents import all_see
 from tests.unwatched import Unwatched
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 async def line_with(log: Path, *words: str) -> str:
-    """The first line of a log that has all of these words, once it is written."""
-    async with asyncio.timeout(PATIENCE_S):
+    """Wait for a line that has all of these words in a log, and return it."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             for line in log.read_text().splitlines():
                 if all(word in line for word in words):
@@ -27,7 +27,7 @@ async def line_with(log: Path, *words: str) -> str:
             await asyncio.sleep(0.1)
 
 
-async def test_an_id_follows_a_pull_from_the_node_that_asks_to_the_one_that_gives(tmp_path: Path) -> None:
+async def test_the_downloader_and_the_uploader_log_the_same_request_id(tmp_path: Path) -> None:
     await asyncio.to_thread(build_demo_image, tmp_path / "registry")
     async with (
         DemoRegistry(tmp_path / "registry") as registry,
@@ -40,7 +40,7 @@ async def test_an_id_follows_a_pull_from_the_node_that_asks_to_the_one_that_give
         async with aiohttp.ClientSession(two.url, headers={ID_HEADER: "pull-7"}) as session:
             async with session.get(path) as response:
                 assert len(await response.read()) == layer.size
-        took = await line_with(tmp_path / "node-b.log", "[pull-7]")
-        gave = await line_with(tmp_path / "node-a.log", "[pull-7]")
-    assert f"{size_text(layer.size)} from node-a" in took
-    assert f"{size_text(layer.size)} sent to node-b in" in gave
+        downloaded = await line_with(tmp_path / "node-b.log", "[pull-7]")
+        uploaded = await line_with(tmp_path / "node-a.log", "[pull-7]")
+    assert f"{size_text(layer.size)} from node-a" in downloaded
+    assert f"{size_text(layer.size)} sent to node-b in" in uploaded

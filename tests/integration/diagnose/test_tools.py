@@ -1,4 +1,4 @@
-"""What an operator uses, on real nodes: explain, and TLS between peers."""
+"""`explain`, `top`, `find` and TLS between peers, on real nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.lab import Lab
 MEGABYTE = 1_000_000
 
 
-async def test_explain_names_every_object_its_holders_and_what_became_of_the_last_request(lab: Lab) -> None:
+async def test_explain_lists_every_object_with_its_holders_and_its_last_request(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     nodes = await lab.add_nodes(2)
     one, two = await start_agents(nodes, registry)
@@ -39,7 +39,7 @@ async def test_explain_names_every_object_its_holders_and_what_became_of_the_las
     assert {(part["last"]["status"], part["last"]["holder"]) for part in layers} == {(200, "n1")}
     assert "held by n1" in await two.command("explain", image.name)
 
-    # What `top` prints of a digest is enough for the other commands.
+    # The short digests that `top` prints are enough for the other commands.
     layer = next(part["digest"] for part in layers)
     short = re.findall(r"lib/app (sha256:[0-9a-f]{12}) ", await two.command("top"))
     assert layer[:19] in short

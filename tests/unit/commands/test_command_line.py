@@ -1,4 +1,4 @@
-"""The command line itself: wrong words are answered with the right ones, and a reader that has enough is no error."""
+"""The command line: errors for mistyped arguments, the help, and output to a closed pipe."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mirror.commands.overview import EXAMPLES, GROUPS
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "message"),
     [
         (["stauts"], "unknown command 'stauts' (did you mean status?)"),
         (["serve", "--sedes", "10.0.0.2:29993"], "unknown flag --sedes (did you mean --seeds?)"),
@@ -25,20 +25,20 @@ from mirror.commands.overview import EXAMPLES, GROUPS
         (["prefetch", "--timeout", "5 minutes"], "a duration such as 90s, 5m"),
     ],
 )
-def test_wrong_words_are_answered_with_the_right_ones(
-    words: list[str], told: str, capsys: pytest.CaptureFixture[str]
+def test_a_usage_error_is_short_and_suggests_the_right_argument(
+    words: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as end:
         main(words)
     assert end.value.code == 2
-    said = capsys.readouterr().err
-    assert told in said
-    assert said.count("\n") == 2
-    assert "--help" in said
+    error = capsys.readouterr().err
+    assert message in error
+    assert error.count("\n") == 2
+    assert "--help" in error
 
 
 @pytest.mark.parametrize("words", ["schema", "serve --help", "completion bash", "--help"])
-def test_a_reader_that_has_enough_is_no_error(words: str) -> None:
+def test_a_closed_pipe_causes_no_error_message(words: str) -> None:
     command = f"{sys.executable} -m mirror {words} | head -c 1"
     done = subprocess.run(["bash", "-c", f"set -o pipefail; {command}"], capture_output=True, text=True, check=False)
     assert done.stderr == ""
@@ -55,7 +55,7 @@ def printed(capsys, words: str) -> str:
 @pytest.mark.parametrize(
     ("words", "same"), [("", "--help"), ("help", "--help"), ("help serve", "serve --help"), ("version", "--version")]
 )
-def test_the_habits_of_docker_and_kubectl_work(capsys, words, same):
+def test_help_and_version_work_as_commands_and_as_flags(capsys, words, same):
     assert printed(capsys, words) == printed(capsys, same) != ""
 
 

@@ -40,7 +40,7 @@ def test_an_earlier_pull_and_a_later_lookup_are_not_part_of_the_pull() -> None:
     assert "took 0.20 s for 100 B" in total
 
 
-def test_a_slow_lookup_and_what_was_left_to_the_registry_are_named() -> None:
+def test_a_slow_lookup_and_fallbacks_to_the_registry_are_reported() -> None:
     aside = Entry(1001.0, "GET", 404, 0.1, "aside")
     _, direct, slowest = verdict(replace(LOOKUP, at=995.0, seconds=5.5), QUICK, aside)
     assert direct.endswith("not included: 1.")

@@ -1,4 +1,4 @@
-"""An image's name that no node knows is told at once, with the name of another registry that was probably meant."""
+"""Commands warn at once if no node has the named image, and suggest the same name at another registry."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from tests.serving import serving
 from tests.unit.admin.api.test_views import DIGEST, hold, run
 
 
-class Nothing:
-    """A source that has nothing; it notes what the user had been told when it was asked."""
+class FailingSource:
+    """A source that always fails. It records what the command had printed before the request arrived."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str], error: SourceError) -> None:
         self.capsys, self.error, self.told = capsys, error, ""
@@ -50,12 +50,12 @@ class Nothing:
 async def ask(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], words: list[str], error: SourceError, held: tuple[str, ...]
 ) -> tuple[str, str, str]:
-    """What a command says before the registry is asked, on its output, and of errors, where nodes hold images."""
+    """Run a command on a node with the images `held`. Returns stderr before the first request, stdout, and the rest."""
     node = Node(Config(name="node-a"), group_of=group_of)
     for name in held:
         hold(node, name.rpartition(":")[2], repository=name.rpartition(":")[0])
-    cluster, journal, registry = Cluster(node), Journal(), Nothing(capsys, error)
-    nowhere = Nothing(capsys, NotFoundError("not here"))
+    cluster, journal, registry = Cluster(node), Journal(), FailingSource(capsys, error)
+    nowhere = FailingSource(capsys, NotFoundError("not here"))
     settings = load({"name": "node-a", "layout_dir": str(tmp_path)}, {}, None)
     transfers = Transfers(Spool(tmp_path, 0), OciLayout(tmp_path, 1000), lambda _digest, _givers, _relays: None)
     views = Views(node, cluster, settings, Metrics(""), journal, transfers, lambda: None, 0)
@@ -83,7 +83,7 @@ SILENT = UnavailableError("docker.io does not answer")
         ("a/b:1", ["x.example/c/a/b:1", "x.example/a/bc:1", "docker.io/a/b:2"], ""),
     ],
 )
-async def test_the_name_of_another_registry_is_proposed(
+async def test_the_same_name_at_another_registry_is_suggested(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], image: str, held: list[str], meant: str
 ) -> None:
     before, _, error = await ask(tmp_path, capsys, ["explain", image], SILENT, tuple(held))
@@ -94,7 +94,9 @@ async def test_the_name_of_another_registry_is_proposed(
     assert f"(did you mean {meant}?)" in error if meant else "did you mean" not in error
 
 
-async def test_find_proposes_it_where_nothing_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_find_suggests_another_registry_if_nothing_matches(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     held = ("registry.example/demo/python:3.11",)
     _, out, _ = await ask(tmp_path, capsys, ["find", "docker.io/demo/python:3.11"], SILENT, held)
     assert (
@@ -102,14 +104,14 @@ async def test_find_proposes_it_where_nothing_is_found(tmp_path: Path, capsys: p
     )
 
 
-async def test_nothing_is_said_of_a_name_that_nodes_know(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_known_name_causes_no_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     held = ("docker.io/a/b:1", "quay.io/a/b:1")
     before, out, error = await ask(tmp_path, capsys, ["explain", "a/b:1"], SILENT, held)
     assert (before, error) == ("", "")
     assert "the last known digest, because docker.io does not answer" in out
 
 
-async def test_an_object_that_no_node_has_is_told_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_digest_that_no_node_has_causes_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for digest, told in ((DIGEST, False), (Digest.of(b"other"), True)):
         name = f"docker.io/a/b@{digest}"
         before, _, error = await ask(tmp_path, capsys, ["explain", name], SILENT, ("docker.io/a/b:1",))
@@ -123,7 +125,7 @@ async def test_an_object_that_no_node_has_is_told_too(tmp_path: Path, capsys: py
         (RefusedError(404), "check the name"),
     ],
 )
-async def test_a_refusal_of_the_registry_is_told_with_what_it_may_mean(
+async def test_a_refusal_by_the_registry_is_reported_with_its_likely_cause(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], error: SourceError, told: str
 ) -> None:
     _, _, said = await ask(tmp_path, capsys, ["explain", "a/b:1"], error, ())

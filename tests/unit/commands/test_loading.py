@@ -1,4 +1,4 @@
-"""What an agent does not load, or not at once, so that it starts sooner."""
+"""The agent skips or defers imports, so that it starts sooner."""
 
 import gc
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from mirror.commands.loading import defer_package, quick_loading
 
 
-def test_garbage_is_looked_for_again_after_loading() -> None:
+def test_garbage_collection_is_enabled_again_after_loading() -> None:
     with quick_loading():
         assert not gc.isenabled()
     assert gc.isenabled()
@@ -31,7 +31,7 @@ def test_a_deferred_package_is_loaded_for_its_own_names_and_again_if_that_failed
     assert not hasattr(deferred, "OTHER")
 
 
-def test_an_agent_starts_without_what_its_libraries_bring_for_others():
+def test_an_agent_does_not_import_the_unused_parts_of_its_libraries():
     code = """
 import sys, mirror.cli
 mirror.commands.loading.defer_libraries()
@@ -44,8 +44,8 @@ print(b"skvaller_build_info" in mirror.app.lifecycle.Metrics().render())
     assert done.stdout.splitlines() == ["", "True"]
 
 
-def test_an_agent_loads_what_it_may_never_need_only_when_it_does() -> None:
-    """As it starts, with either store: on little CPU each tenth of a second of loading takes seconds."""
+def test_an_agent_imports_optional_libraries_and_other_commands_only_on_use() -> None:
+    """With little CPU, each tenth of a second of imports delays the start by seconds."""
     code = """
 import sys, mirror.cli, mirror.app, mirror.stores.containerd, mirror.stores.oci_layout
 mirror.cli.make_parser(agent_only=True)

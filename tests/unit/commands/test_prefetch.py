@@ -21,7 +21,7 @@ def image(state, reason="", done=0, total=0, seconds=0.0):
     return {"image": IMAGE, "state": state, "reason": reason, "seconds": seconds, **sizes}
 
 
-def test_nodes_that_are_well_are_counted_and_the_others_named():
+def test_successful_nodes_are_counted_and_failed_ones_are_named():
     nodes = [
         node("a", "done", seconds=3.21),
         node("b", "done", present=True),
@@ -38,14 +38,14 @@ def test_nodes_that_are_well_are_counted_and_the_others_named():
     assert list(result_lines({"nodes": nodes[1:2]})) == ["1 of 1 nodes have it; none had to fetch it"]
 
 
-def test_progress_counts_each_node_alike():
+def test_progress_weighs_all_nodes_equally():
     nodes = [node("a", "done"), node("b", "working", done=5, total=10), node("c", "waiting"), node("d", "failed")]
     assert share(nodes) == (1 + 0.5 + 0 + 1) / 4
     assert progress_text(nodes) == "2 of 4 nodes, 5 B"
     assert share([]) == 0
 
 
-def test_what_nodes_fetch_is_a_table_and_top_has_only_what_has_not_ended_well():
+def test_the_table_lists_all_jobs_and_top_omits_the_successful_ones():
     view = {
         "here": [image("done", seconds=2), image("pulling", done=10**6, total=2 * 10**6)],
         "nodes": [{"name": "b", "images": [image("failed", "the registry refuses it"), image("present")]}],
@@ -59,7 +59,7 @@ def test_what_nodes_fetch_is_a_table_and_top_has_only_what_has_not_ended_well():
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("90s", 90), ("15m", 900), ("2h", 7200)])
-def test_times_have_units(text, seconds):
+def test_the_timeout_accepts_units(text, seconds):
     assert make_parser().parse_args(["prefetch", "a", "--timeout", text]).timeout == seconds
     with pytest.raises(SystemExit):
         make_parser().parse_args(["prefetch", "a", "--timeout", f"{text}x"])

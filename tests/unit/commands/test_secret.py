@@ -1,4 +1,4 @@
-"""The cluster secret in a Kubernetes Secret, and the Lease that agents make, on an API that keeps objects."""
+"""Creating the cluster secret and the seed Lease, against a fake Kubernetes API."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mirror.p2p.discovery.lease import LeaseObject
 
 
 class FakeApi(KubernetesApi):
-    """Objects by their paths. A PUT needs the version that was read, and makes what is not there."""
+    """Stores objects by path. A PUT needs the current resourceVersion, and creates a missing object."""
 
     def __init__(self, **objects: dict[str, Any]) -> None:
         self.namespace = "skvaller"
@@ -20,7 +20,7 @@ class FakeApi(KubernetesApi):
         self.writes = 0
 
     async def call(self, method: str, path: str, document: Any = None, media_type: str = "application/json") -> Any:
-        await asyncio.sleep(0)  # others come in between
+        await asyncio.sleep(0)  # let concurrent callers interleave
         found = next((each for end, each in self.objects.items() if path.endswith(end)), None)
         if method == "GET":
             if found is None:
@@ -35,7 +35,7 @@ class FakeApi(KubernetesApi):
         return self.objects[end]
 
 
-async def test_many_agents_that_start_at_once_have_one_secret_and_it_stays() -> None:
+async def test_agents_that_start_at_once_agree_on_one_secret() -> None:
     api = FakeApi(secrets_skvaller={"metadata": {"resourceVersion": "0"}})
     found = await asyncio.gather(*(read_or_make(api, "skvaller", "secret") for _ in range(20)))
     assert len(set(found)) == 1
@@ -44,14 +44,14 @@ async def test_many_agents_that_start_at_once_have_one_secret_and_it_stays() -> 
     assert api.writes == 1
 
 
-async def test_a_secret_that_is_there_is_taken_as_it_is() -> None:
+async def test_an_existing_secret_is_not_changed() -> None:
     data = {"key": base64.b64encode(b"new\nold\n").decode(), "other": "eA=="}
     api = FakeApi(secrets_skvaller={"metadata": {"resourceVersion": "0"}, "data": data})
     assert await read_or_make(api, "skvaller", "key") == b"new\nold\n"
     assert api.writes == 0
 
 
-async def test_an_agent_makes_the_lease_that_is_not_there() -> None:
+async def test_an_agent_creates_a_missing_lease() -> None:
     api = FakeApi()
     lease = LeaseObject(api, "skvaller")
     assert (await lease.read()).holder == ""

@@ -1,4 +1,4 @@
-"""What an agent says when it starts of settings that it could take, and that hardly mean what they say."""
+"""The warnings that an agent logs at startup about settings that are valid but probably mistaken."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def start_and_stop(directory: Path, **settings: str) -> str:
     return log
 
 
-def test_what_is_odd_in_the_settings_is_told_with_what_to_write(tmp_path: Path) -> None:
-    with TemporaryDirectory() as name:  # everybody gets into it, and not into pytest's own
+def test_suspicious_settings_are_logged_with_a_remedy(tmp_path: Path) -> None:
+    with TemporaryDirectory() as name:  # unlike tmp_path, other users can traverse its parents
         directory = Path(name)
         directory.chmod(0o755)
         secret = directory / "secret"
@@ -57,7 +57,7 @@ def test_what_is_odd_in_the_settings_is_told_with_what_to_write(tmp_path: Path) 
     assert "spool_dir" not in log
 
 
-def test_a_spool_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+def test_a_spool_directory_that_cannot_be_created_is_logged(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert f"spool_dir {tmp_path}/file/spool cannot be used" in start_and_stop(
         tmp_path, spool_dir=str(tmp_path / "file" / "spool")

@@ -45,7 +45,7 @@ def test_json_is_all_that_is_printed_and_one_seed_gives_one_report(capsys: pytes
     assert (report["scenario"]["zones"], report["scenario"]["seed"], report["complete"]) == (2, 7, True)
 
 
-def test_events_are_read_as_they_are_written(capsys: pytest.CaptureFixture[str]) -> None:
+def test_event_flags_are_parsed_into_the_scenario(capsys: pytest.CaptureFixture[str]) -> None:
     events = ("--power-loss", "1:1", "--pause", "2:0.5:2", "--partition", "3:1:0.4", "--latency-ms", "1-2")
     assert run(*QUICK, *events, "--json") == 0
     scenario = json.loads(capsys.readouterr().out)["scenario"]
@@ -56,7 +56,7 @@ def test_events_are_read_as_they_are_written(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize(
-    ("wrong", "told"),
+    ("wrong", "message"),
     [
         (("--nodes", "20000"), "nodes is 20000, but must be from 2 to 10,000"),
         (("--crash", "1"), "'1' must be 2 numbers with a colon between them"),
@@ -69,12 +69,12 @@ def test_events_are_read_as_they_are_written(capsys: pytest.CaptureFixture[str])
         (("--plot", "nowhere/plot.svg"), "in a directory that exists"),
     ],
 )
-def test_what_cannot_be_played_is_wrong_usage_and_says_what_can(
-    wrong: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]
+def test_an_invalid_scenario_is_a_usage_error_that_says_what_is_allowed(
+    wrong: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(*QUICK, *wrong) == 2
     out, err = capsys.readouterr()
-    assert told in err
+    assert message in err
     assert out == ""
 
 
@@ -85,7 +85,7 @@ def test_the_plot_is_written_beside_the_report(tmp_path: Path, capsys: pytest.Ca
     assert capsys.readouterr().out.startswith("5 nodes")
 
 
-def test_who_interrupts_it_gets_what_there_is(
+def test_an_interrupted_simulation_prints_its_report_so_far(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Interrupted(ReducedRun):

@@ -1,4 +1,4 @@
-"""Which taints are taken off a node, and how. `tests/k8s/test_api_server.py` does it on a real API server."""
+"""`skvaller untaint` against a fake API. `tests/k8s/test_api_server.py` uses a real API server."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FakeApi(KubernetesApi):
         return {"metadata": {"name": "n1", "resourceVersion": "7"}, "spec": self.spec}
 
 
-async def test_all_taints_of_the_key_go_and_the_others_stay() -> None:
+async def test_only_the_taints_with_the_key_are_removed() -> None:
     other = {"key": "node.kubernetes.io/not-ready", "effect": "NoExecute"}
     api = FakeApi({"taints": [{"key": KEY, "effect": "NoSchedule"}, other, {"key": KEY, "effect": "NoExecute"}]})
     assert await remove_taint(api, "n1", KEY)

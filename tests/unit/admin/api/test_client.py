@@ -1,4 +1,4 @@
-"""Commands that ask the agent say plainly when nobody, or somebody else, answers."""
+"""Commands report clearly when no agent responds, or when another program does."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def test_no_agent_is_an_error_that_says_what_to_do(capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     "url", ["nonsense", "127.0.0.1:29990", "file:///etc/passwd", "http://[", "http://a:b", "http://"]
 )
-def test_what_cannot_be_an_agent_is_wrong_usage(capsys: pytest.CaptureFixture[str], url: str) -> None:
+def test_an_invalid_agent_url_is_a_usage_error(capsys: pytest.CaptureFixture[str], url: str) -> None:
     with pytest.raises(SystemExit) as exit_:
         main(["status", "--agent", url])
     assert exit_.value.code == 2
     assert "is not a URL such as http://127.0.0.1:29990" in capsys.readouterr().err
 
 
-async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
+async def test_a_server_that_does_not_speak_http_is_reported_as_not_an_agent() -> None:
     async def speak(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")  # closing with an unread request would reset the connection
         writer.write(b"\xff\0\0\0\0\0\0\0\1\x7f")
@@ -53,13 +53,13 @@ async def test_a_port_that_speaks_something_else_is_no_agent() -> None:
         ("200 OK", b"<html>", "not an agent"),
     ],
 )
-async def test_what_is_no_answer_is_an_error(status: str, body: bytes, said: str) -> None:
+async def test_an_error_status_or_invalid_json_raises_an_agent_error(status: str, body: bytes, said: str) -> None:
     async with scripted(answering(status, [f"Content-Length: {len(body)}"], body)) as server:
         with pytest.raises(AgentError, match=said):
             await asyncio.to_thread(ask_agent, server.url, "node")
 
 
-async def test_a_proxy_of_the_environment_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_client_ignores_proxies_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", f"http://{HOST}:{free_port()}")
     async with scripted(answering("200 OK", ["Content-Length: 2"], b"{}")) as server:
         assert await asyncio.to_thread(ask_agent, server.url, "explain", image="a b&c") == {}

@@ -1,4 +1,4 @@
-"""A running agent does what it is told from its own machine, by programs alone."""
+"""The kill switch and tag invalidation: they work for local programs, and not for web pages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NOW = 1_000_000.0
 
 @dataclass
 class Cluster:
-    """A cluster that notes what it was told, and when."""
+    """Records changes to the cluster-wide state, and checks their time."""
 
     mirroring: bool = True
     invalidated: list[tuple[Repository, Tag]] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Cluster:
 
 @dataclass
 class Agent:
-    """An agent that notes what it was told."""
+    """Records changes to the agent's own switch."""
 
     mirroring: bool = True
     cluster: Cluster = field(default_factory=Cluster)
@@ -74,7 +74,9 @@ async def command(*arguments: str) -> int:
     return await asyncio.to_thread(run)
 
 
-async def test_the_kill_switch_is_thrown_and_told(agent: Agent, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_mirroring_command_sets_and_prints_the_kill_switch(
+    agent: Agent, capsys: pytest.CaptureFixture[str]
+) -> None:
     for words, here, everywhere in (
         ([], True, True),
         (["off"], False, True),
@@ -90,14 +92,14 @@ async def test_the_kill_switch_is_thrown_and_told(agent: Agent, capsys: pytest.C
         assert (agent.mirroring, agent.cluster.mirroring) == (here, everywhere)
 
 
-async def test_a_tag_is_invalidated_by_the_name_people_use(agent: Agent, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_invalidate_accepts_a_short_image_name(agent: Agent, capsys: pytest.CaptureFixture[str]) -> None:
     assert await command("invalidate", "nginx:1.27", "--agent", agent.url) == 0
     assert agent.cluster.invalidated == [(Repository("docker.io", "library/nginx"), Tag("1.27"))]
     assert "docker.io/library/nginx:1.27" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("image", ["nginx@sha256:" + "0" * 64, "UPPER/case", ""])
-async def test_what_is_no_tag_is_refused_with_the_reason(
+async def test_invalidate_refuses_digests_and_invalid_names(
     agent: Agent, image: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await command("invalidate", image, "--agent", agent.url) == 1
@@ -105,7 +107,7 @@ async def test_what_is_no_tag_is_refused_with_the_reason(
     assert agent.cluster.invalidated == []
 
 
-async def test_web_pages_and_nonsense_throw_no_switch(agent: Agent) -> None:
+async def test_browser_requests_and_invalid_values_do_not_change_the_switch(agent: Agent) -> None:
     async with aiohttp.ClientSession() as session:
         for query, headers, status in (
             ("on=false", {"Origin": "https://evil.example"}, 403),
@@ -118,7 +120,7 @@ async def test_web_pages_and_nonsense_throw_no_switch(agent: Agent) -> None:
     assert agent.mirroring
 
 
-async def test_who_asked_is_logged(agent: Agent, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_calling_user_is_logged(agent: Agent, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     assert await command("mirroring", "off", "--everywhere", "--agent", agent.url) == 0
     assert await command("invalidate", "nginx:latest", "--agent", agent.url) == 0
@@ -130,7 +132,7 @@ async def test_who_asked_is_logged(agent: Agent, caplog: pytest.LogCaptureFixtur
     ]
 
 
-async def test_what_concerns_all_nodes_can_take_a_proof_of_the_secret(
+async def test_cluster_wide_commands_can_require_proof_of_the_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     proof = CommandProof(ClusterSecret(b"s" * 32))
@@ -163,7 +165,7 @@ async def test_what_concerns_all_nodes_can_take_a_proof_of_the_secret(
     assert agent.cluster.invalidated
 
 
-def test_a_proof_counts_for_one_command_of_one_agent_and_a_moment() -> None:
+def test_a_proof_is_valid_only_for_one_command_one_agent_and_a_short_time() -> None:
     proof = CommandProof(ClusterSecret(b"s" * 32))
     value = proof.make("node-a", "POST", "/-/mirroring?on=off", NOW)
     assert proof.check(value, "node-a", "POST", "/-/mirroring?on=off", NOW + PROOF_S)

@@ -1,4 +1,4 @@
-"""What an agent says of an image: every object, who holds it, where it would come from and why, what became of it."""
+"""Explaining an image: its objects, their holders, where each would come from and why, and its last request."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ ROOT = Digest.of(MANIFEST)
 
 
 @dataclass
-class Scene:
-    """A source that has some objects, says what tags mean, or fails."""
+class FakeSource:
+    """A source with some objects and tags, which can be made to fail."""
 
     objects: dict[Digest, bytes] = field(default_factory=dict)
     tags: dict[str, Digest] = field(default_factory=dict)
@@ -93,10 +93,10 @@ class Clock:
 
 
 class World:
-    """An agent's parts, as they are when nobody has anything; tests change them."""
+    """An explainer whose sources and index start empty. Tests fill them."""
 
     def __init__(self) -> None:
-        self.store, self.in_flight, self.peers, self.upstream = Scene(), Scene(), Scene(), Scene()
+        self.store, self.in_flight, self.peers, self.upstream = FakeSource(), FakeSource(), FakeSource(), FakeSource()
         self.index, self.trusted = Index(), Index()
         self.ranking = PeerRanking("here", random.Random(1), Clock())
         self.journal = Journal()
@@ -126,7 +126,7 @@ def part(explanation: Explanation, digest: Digest) -> Part:
     return found
 
 
-async def test_every_object_is_told_with_its_source_and_reason() -> None:
+async def test_every_object_is_listed_with_its_source_and_reason() -> None:
     world = World()
     world.upstream.tags["v1"] = ROOT
     world.store.objects[ROOT] = MANIFEST
@@ -146,7 +146,7 @@ async def test_every_object_is_told_with_its_source_and_reason() -> None:
     assert part(explanation, LAYER).why == "no other node holds it"
 
 
-async def test_an_object_on_its_way_here_is_told_so() -> None:
+async def test_an_object_that_is_being_downloaded_has_the_source_transfer() -> None:
     world = World()
     world.store.objects[ROOT] = MANIFEST
     world.in_flight.objects[LAYER] = b"layer"
@@ -154,7 +154,7 @@ async def test_an_object_on_its_way_here_is_told_so() -> None:
     assert part(await world.explainer.explain(REPOSITORY, ROOT), LAYER).source == "transfer"
 
 
-async def test_what_is_against_a_holder_is_told() -> None:
+async def test_a_holder_with_a_problem_is_listed_with_a_remark() -> None:
     world = World()
     world.store.objects[ROOT] = MANIFEST
     failed, full, suspect, doubted = (
@@ -183,7 +183,7 @@ async def test_what_is_against_a_holder_is_told() -> None:
     )
 
 
-async def test_a_holder_that_cannot_be_reached_is_told_with_the_reason() -> None:
+async def test_an_unreachable_holder_is_listed_with_the_reason() -> None:
     world = World()
     world.store.objects[ROOT] = MANIFEST
     world.hold(LAYER, holder("well"), holder("cut-off"))
@@ -198,7 +198,7 @@ async def test_a_holder_that_cannot_be_reached_is_told_with_the_reason() -> None
 
 
 @pytest.mark.parametrize("failure", [UnavailableError("it does not answer"), RefusedError(401)])
-async def test_the_clusters_last_known_counts_when_the_registry_does_not_say(failure: SourceError) -> None:
+async def test_the_last_known_digest_is_used_if_the_registry_fails(failure: SourceError) -> None:
     world = World()
     world.upstream.failure = failure
     with pytest.raises(type(failure)):
@@ -221,7 +221,7 @@ async def test_the_clusters_last_known_counts_when_the_registry_does_not_say(fai
         (Policy({"registry.test": RegistryPolicy(authorize=Authorize.UPSTREAM)}), {"store", "upstream"}, True),
     ],
 )
-async def test_what_the_rules_for_registries_say_is_told(policy: Policy, sources: set[str], protected: bool) -> None:
+async def test_the_explanation_reflects_the_registry_rules(policy: Policy, sources: set[str], protected: bool) -> None:
     world = World()
     world.upstream.tags["v1"] = ROOT
     world.store.objects[ROOT] = MANIFEST
@@ -234,7 +234,7 @@ async def test_what_the_rules_for_registries_say_is_told(policy: Policy, sources
     assert ("private" in text) == protected
 
 
-async def test_a_manifest_that_cannot_be_read_is_told_and_the_rest_explained() -> None:
+async def test_an_unreadable_manifest_is_listed_with_its_error() -> None:
     world = World()
     world.upstream.failure = RefusedError(401)
     explanation = await world.explainer.explain(REPOSITORY, ROOT)
@@ -242,7 +242,7 @@ async def test_a_manifest_that_cannot_be_read_is_told_and_the_rest_explained() -
     assert error.startswith("it cannot be read: the registry answered 401 to a request without credentials")
 
 
-async def test_of_an_index_only_what_somebody_has_or_this_machine_wants_is_looked_into() -> None:
+async def test_only_held_manifests_and_those_for_this_platform_are_read_from_an_index() -> None:
     world = World()
     children = {name: b'{"layers": [], "config": {}, "x": "%s"}' % name.encode() for name in ("here", "held", "other")}
     digests = {name: Digest.of(data) for name, data in children.items()}
@@ -282,7 +282,7 @@ async def test_of_an_index_only_what_somebody_has_or_this_machine_wants_is_looke
         b"[" * 100_000,
     ],
 )
-async def test_a_manifest_that_makes_no_sense_is_told_and_no_crash(data: bytes) -> None:
+async def test_an_invalid_manifest_is_reported_without_a_crash(data: bytes) -> None:
     world = World()
     world.store.objects[Digest.of(data)] = data
     explanation = await world.explainer.explain(REPOSITORY, Digest.of(data))
@@ -290,7 +290,7 @@ async def test_a_manifest_that_makes_no_sense_is_told_and_no_crash(data: bytes) 
     assert ("not a valid manifest" in explanation.parts[0].error) == (not data.startswith(b"{"))
 
 
-async def test_what_makes_no_sense_hides_nothing_else_and_blobs_are_told_too() -> None:
+async def test_an_invalid_descriptor_does_not_hide_the_others() -> None:
     world = World()
     manifest = {"config": {"digest": str(CONFIG), "platform": "vax"}, "layers": [1], "blobs": [{"digest": str(LAYER)}]}
     data = json.dumps(manifest).encode()
@@ -299,7 +299,7 @@ async def test_what_makes_no_sense_hides_nothing_else_and_blobs_are_told_too() -
     assert [(each.role, each.platform) for each in explanation.parts[1:]] == [("config", ""), ("blob", "")]
 
 
-async def test_an_image_that_contains_itself_or_has_too_many_objects_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_image_with_too_many_objects_is_marked_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(explain_module, "PARTS_MAX", 5)
     world = World()
     layers = [{"digest": str(Digest.of(bytes([number]))), "size": 1} for number in range(9)]
@@ -311,7 +311,7 @@ async def test_an_image_that_contains_itself_or_has_too_many_objects_ends(monkey
     assert "incomplete" in "\n".join(explanation_lines(asdict(explanation)))
 
 
-async def test_nothing_that_others_chose_writes_a_line_of_its_own_or_speaks_to_the_terminal() -> None:
+async def test_untrusted_text_cannot_forge_lines_or_control_the_terminal() -> None:
     world = World()
     hostile = "linux\n    would come from store: this node has it\x1b[2J"
     index = json.dumps({"manifests": [{"digest": str(LAYER), "platform": {"os": hostile}}]}).encode()
@@ -326,7 +326,7 @@ async def test_nothing_that_others_chose_writes_a_line_of_its_own_or_speaks_to_t
     ]
 
 
-async def test_nor_does_the_reason_why_it_cannot_be_explained(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_untrusted_error_message_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     body = json.dumps({"error": "the registry answered\x1b[2J\nnothing"}).encode()
     refusal = answering("404 Not Found", [f"Content-Length: {len(body)}"], body)
     async with scripted(refusal) as agent:
@@ -337,14 +337,14 @@ async def test_nor_does_the_reason_why_it_cannot_be_explained(capsys: pytest.Cap
 
 @asynccontextmanager
 async def asking(world: World) -> AsyncGenerator[aiohttp.ClientSession]:
-    """The client face of an agent whose only source is upstream."""
+    """The client listener of an agent whose only source is the registry."""
     app = create_registry(world.upstream, world.journal.face("client", Metrics().face("client")))
     app.mount(PREFIX, create_local_api({"explain": answer_explain(world.explainer)}))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         yield session
 
 
-async def test_the_last_answer_about_each_object_and_the_tag_is_told() -> None:
+async def test_the_last_response_for_each_object_and_the_tag_is_shown() -> None:
     world = World()
     world.upstream.tags["v1"] = ROOT
     world.upstream.objects = {ROOT: MANIFEST, CONFIG: b"config"}
@@ -380,13 +380,13 @@ async def test_a_client_without_ns_is_journalled_under_the_registry_in_its_path(
     ("question", "status"),
     [("explain", 400), ("explain?image=UPPER/Case", 400), ("explain?image=registry.test/a:v1", 404), ("other", 404)],
 )
-async def test_what_cannot_be_explained_is_an_error_in_a_sentence(question: str, status: int) -> None:
+async def test_a_request_that_cannot_be_explained_gets_an_error_message(question: str, status: int) -> None:
     async with asking(World()) as session, session.get(f"{PREFIX}/{question}") as response:
         assert response.status == status
         assert (await response.json())["error"]
 
 
-class WantsToken(Scene):
+class WantsToken(FakeSource):
     """A registry that serves only the bearer of the token `good`."""
 
     async def resolve(self, request: Request) -> Descriptor:

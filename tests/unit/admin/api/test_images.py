@@ -1,4 +1,4 @@
-"""The list of images and their sizes: from this node's store, and from members that may answer anything."""
+"""The list of images, with sizes from this node's store and from members whose responses may be invalid."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def put(directory: Path, manifest: dict[str, Any]) -> Digest:
 
 
 def tagged(name: str, digest: Digest) -> list[bytes]:
-    """The elements of a node that has an image."""
+    """The index keys of a node that has an image."""
     repository, tag = parse_image_name(name)
     assert isinstance(tag, Tag)
     return sorted([TagElement(TagFact.STORED, 1, digest, tag_group(repository, tag)).key, content_key(digest)])
 
 
 def node_with(*others: tuple[str, str, list[bytes]]) -> Node:
-    """A node that knows others by name and zone, with their elements."""
+    """A node that knows other members by name and zone, and the keys that they hold."""
     node = Node(Config(name="node-a", zone="z1"), group_of=group_of)
     for name, zone, keys in others:
         learn(node, name, zone)
@@ -52,7 +52,7 @@ def node_with(*others: tuple[str, str, list[bytes]]) -> Node:
     return node
 
 
-async def test_an_index_is_as_large_as_those_of_its_images_that_are_there(tmp_path: Path) -> None:
+async def test_the_size_of_an_index_covers_only_the_images_in_the_store(tmp_path: Path) -> None:
     image = put(tmp_path, IMAGE)
     elsewhere = {"digest": str(Digest.of(b"for another platform")), "size": 500}
     index = put(tmp_path, {"mediaType": DOCKER_LIST, "manifests": [{"digest": str(image), "size": 400}, elsewhere]})
@@ -124,9 +124,7 @@ async def test_sizes_come_from_the_store_or_from_members_that_have_the_images(tm
         ({"sizes": {str(Digest.of(b"there")): "large"}}, TRIES_MAX),
     ],
 )
-async def test_a_member_that_does_not_know_a_size_is_not_asked_for_ever(
-    tmp_path: Path, answer: dict[str, Any], most: int
-) -> None:
+async def test_requests_for_an_unknown_size_are_limited(tmp_path: Path, answer: dict[str, Any], most: int) -> None:
     node = node_with(("node-b", "z1", tagged("redis:7", Digest.of(b"there"))))
     asked: list[str] = []
 

@@ -1,4 +1,4 @@
-"""What is asked of nodes on the client face, and what is refused."""
+"""The prefetch routes of the client listener: which requests they accept, and what they report."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def client(wishes):
 
 
 async def post(client, headers=None, **query):
-    """What a request gets that has nodes fetch something, with its status."""
+    """Request a prefetch, and return the response's status and JSON."""
     headers = {"proof": "1"} if headers is None else headers
     async with client.post("/-/prefetch", params=query, headers=headers) as response:
         return response.status, await response.json()
@@ -45,14 +45,14 @@ async def get(client, **query):
         return await response.json()
 
 
-async def test_a_rollout_begins_for_who_may_and_is_shown(client):
+async def test_an_authorized_request_starts_a_rollout_that_is_then_listed(client):
     _, started = await post(client, images=f"{IMAGE},nginx", nodes="a", timeout_s="5")
     assert started["images"] == [IMAGE, "docker.io/library/nginx:latest"]
     assert [node["name"] for node in started["nodes"]] == ["a"]
     assert await get(client, rollouts="") == {"rollouts": [started]}
 
 
-async def test_who_has_no_proof_or_comes_from_a_web_page_is_refused(client):
+async def test_a_request_without_proof_or_from_a_web_page_is_refused(client):
     status, refusal = await post(client, {}, images=IMAGE)
     assert status == 403
     assert "secret" in refusal["error"]
@@ -73,13 +73,13 @@ async def test_who_has_no_proof_or_comes_from_a_web_page_is_refused(client):
         ({"images": IMAGE, "timeout_s": "nan"}, "timeout_s"),
     ],
 )
-async def test_what_makes_no_sense_is_said(client, query, said):
+async def test_an_invalid_request_is_refused_with_the_reason(client, query, said):
     status, answer = await post(client, **query)
     assert status == 400
     assert said in answer["error"]
 
 
-async def test_this_nodes_wishes_are_shown(client, wishes):
+async def test_this_nodes_prefetch_jobs_are_listed(client, wishes):
     wishes.add(Wish(IMAGE, Source.CONFIGURED))
     shown = await get(client)
     assert [(each["image"], each["state"], each["sources"]) for each in shown["here"]] == [
@@ -98,5 +98,5 @@ def test_nodes_are_chosen_by_name_or_zone():
 
 
 @pytest.mark.parametrize(("text", "nodes", "at_once"), [("8", 100, 8), ("10%", 100, 10), ("10%", 3, 1), ("100%", 7, 7)])
-def test_parallelism_is_a_number_or_a_part(text, nodes, at_once):
+def test_parallelism_is_a_number_or_a_percentage(text, nodes, at_once):
     assert read_parallelism(text, nodes) == at_once

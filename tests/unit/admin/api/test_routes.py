@@ -1,4 +1,4 @@
-"""What the agent's API says to a question that it does not know."""
+"""The local API's response to an unknown path."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mirror.admin.api.routes import PREFIX, create_local_api
 from tests.serving import serving
 
 
-async def test_an_unknown_question_is_answered_with_the_names_of_the_others_as_programs_read_them() -> None:
+async def test_an_unknown_path_lists_the_known_ones_in_the_format_that_programs_parse() -> None:
     async def answer(_: Request) -> Response:
         return Response()
 

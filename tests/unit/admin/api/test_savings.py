@@ -1,4 +1,4 @@
-"""What the mirror saved, added up over members that tell, that do not, and that tell nonsense."""
+"""Adding up the savings of members, including ones that do not respond or send invalid numbers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mirror.admin.api.savings import RENEWED_MAX, Savings, answer_given
 from mirror.core.observability.metrics import Metrics
 from tests.page.thousand import learn
 
-TOLD = {"bytes": 1000, "upstream_bytes": 100, "pulls": 10, "upstream_pulls": 1}
+REPORT = {"bytes": 1000, "upstream_bytes": 100, "pulls": 10, "upstream_pulls": 1}
 
 
 def node_with(*names: str) -> Node:
@@ -24,10 +24,10 @@ def node_with(*names: str) -> Node:
     return node
 
 
-async def test_the_cluster_is_the_sum_of_those_that_tell() -> None:
+async def test_the_cluster_total_is_the_sum_of_the_valid_reports() -> None:
     answers: dict[str, dict[str, Any]] = {
-        "node-b": TOLD,
-        "node-c": TOLD | {"unknown": 1},
+        "node-b": REPORT,
+        "node-c": REPORT | {"unknown": 1},
         "of-an-earlier-release": {},
         "node-d": {"bytes": -5, "upstream_bytes": "many", "pulls": 2**70},
     }
@@ -37,11 +37,11 @@ async def test_the_cluster_is_the_sum_of_those_that_tell() -> None:
         return answers[name]
 
     metrics = Metrics()
-    metrics.fetched("docker.io", 30)  # is on its way: nothing is saved, and nothing less than that
-    told = await Savings(node_with(*answers), metrics, ask).answer(QueryParams())
-    assert isinstance(told, dict)
-    assert told["here"]["saved_bytes"] == 0
-    assert told["cluster"] == {
+    metrics.fetched("docker.io", 30)  # downloaded but not yet served: the savings must not be negative
+    savings_view = await Savings(node_with(*answers), metrics, ask).answer(QueryParams())
+    assert isinstance(savings_view, dict)
+    assert savings_view["here"]["saved_bytes"] == 0
+    assert savings_view["cluster"] == {
         "bytes": 2000,
         "upstream_bytes": 230,
         "pulls": 20,
@@ -49,7 +49,7 @@ async def test_the_cluster_is_the_sum_of_those_that_tell() -> None:
         "saved_bytes": 1770,
         "saved_pulls": 18,
     }
-    assert (told["told"], told["nodes"]) == (4, 5)
+    assert (savings_view["told"], savings_view["nodes"]) == (4, 5)
     assert await answer_given(metrics)(QueryParams()) == {
         "bytes": 0,
         "upstream_bytes": 30,
@@ -58,14 +58,14 @@ async def test_the_cluster_is_the_sum_of_those_that_tell() -> None:
     }
 
 
-async def test_a_large_cluster_is_asked_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_large_cluster_is_polled_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "TURN_S", 0.0)
     names = [f"node-{number:03}" for number in range(3 * RENEWED_MAX)]
     asked: list[str] = []
 
     async def ask(name: str, path: str) -> dict[str, Any]:
         asked.append(name)
-        return TOLD
+        return REPORT
 
     savings = Savings(node_with(*names), Metrics(), ask)
     await savings.answer(QueryParams())

@@ -1,4 +1,4 @@
-"""What an agent shows of itself, and what the commands make of it."""
+"""The views of the local API, and the commands that print them."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ DIGEST = Digest.of(DATA)
 NGINX = "docker.io/library/nginx"
 
 
-class Giving:
-    """A source that a peer gave the object to."""
+class PeerSource:
+    """A source whose object appears to come from a peer."""
 
     async def resolve(self, request: Request) -> Descriptor:
         return Descriptor(OCTET_STREAM, DIGEST, len(DATA))
@@ -54,8 +54,8 @@ class Giving:
 
 
 @dataclass
-class Shown:
-    """An agent's local API on a client face, and what a member of the cluster put into the index."""
+class RunningApi:
+    """A running local API, with the node and the metrics behind it."""
 
     url: str
     node: Node
@@ -74,7 +74,7 @@ class Shown:
 
 
 @asynccontextmanager
-async def shown(tmp_path: Path) -> AsyncGenerator[Shown]:
+async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     seeds = "10.0.0.9:29993,https://name:password@seeds.example/list?token=secret"
     flags = {"name": "node-a", "zone": "z1", "layout_dir": str(tmp_path), "seeds": seeds}
     settings = load(flags, {}, None)
@@ -82,8 +82,8 @@ async def shown(tmp_path: Path) -> AsyncGenerator[Shown]:
     metrics, journal = Metrics("z1"), Journal()
     transfers = Transfers(Spool(tmp_path, 0), OciLayout(tmp_path, 1000), lambda _digest, _givers, _relays: None)
     views = Views(node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic())
-    app = create_registry(Giving(), journal.face("client", metrics.face("client")))
-    agent = Shown("", node, metrics)
+    app = create_registry(PeerSource(), journal.face("client", metrics.face("client")))
+    agent = RunningApi("", node, metrics)
     app.mount(PREFIX, create_local_api(views.answers(), EventStream(views, lambda: agent.stopping)))
     async with serving(app) as url:
         agent.url = url
@@ -91,7 +91,7 @@ async def shown(tmp_path: Path) -> AsyncGenerator[Shown]:
 
 
 def hold(node: Node, tag: str, data: bytes = DATA, repository: str = NGINX) -> None:
-    """The node has an object, by this tag of nginx, or of another repository."""
+    """Advertise that the node has an object under this tag."""
     digest = Digest.of(data)
     node.add(content_key(digest))
     group = tag_group(Repository.parse(*repository.split("/", 1)), Tag.parse(tag))
@@ -107,7 +107,7 @@ async def run(*arguments: str, capsys: pytest.CaptureFixture[str]) -> tuple[int,
     return exit_.value.code, printed.out, printed.err
 
 
-async def test_the_status_tells_where_content_came_from(tmp_path: Path) -> None:
+async def test_the_status_counts_bytes_by_source(tmp_path: Path) -> None:
     async with shown(tmp_path) as agent:
         await agent.pull()
         status = await agent.ask("status")
@@ -117,7 +117,7 @@ async def test_the_status_tells_where_content_came_from(tmp_path: Path) -> None:
     assert status["runtime_answers"] is None, "a layout has no runtime"
 
 
-async def test_the_status_tells_how_many_containers_found_their_image(tmp_path: Path) -> None:
+async def test_the_status_counts_containers_whose_image_was_present(tmp_path: Path) -> None:
     async with shown(tmp_path) as agent:
         before = await agent.ask("status")
         for was_here in (True, True, False):
@@ -128,7 +128,7 @@ async def test_the_status_tells_how_many_containers_found_their_image(tmp_path: 
 
 
 @pytest.mark.parametrize("what", ["nginx:1.27", f"{NGINX}:1.27", f"{NGINX}@{DIGEST}", str(DIGEST), "nginx:1.2"])
-async def test_an_image_is_found_by_name_digest_and_a_part_that_only_it_has(tmp_path: Path, what: str) -> None:
+async def test_an_image_is_found_by_its_name_its_digest_or_a_unique_part(tmp_path: Path, what: str) -> None:
     async with shown(tmp_path) as agent:
         hold(agent.node, "1.27")
         found = await agent.ask(f"find?what={what}")
@@ -147,7 +147,7 @@ async def test_a_part_of_several_names_lists_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("question", ["find", "find?what=%20", "find?what=sha256:x", "pulls?after=x", "pulls?limit=-1"])
-async def test_a_question_that_makes_no_sense_is_refused_in_a_sentence(tmp_path: Path, question: str) -> None:
+async def test_an_invalid_query_is_refused_with_a_message(tmp_path: Path, question: str) -> None:
     async with shown(tmp_path) as agent:
         assert (await agent.ask(question, 400))["error"]
 
@@ -160,7 +160,7 @@ async def test_settings_are_shown_with_their_meaning_and_without_secrets(tmp_pat
     assert settings["zone"]["help"]
 
 
-async def test_the_feed_begins_with_everything_and_goes_on_with_what_changes(
+async def test_the_feed_starts_with_every_view_and_then_sends_only_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events_module, "TURN_S", 0.05)
@@ -181,7 +181,7 @@ async def test_the_feed_begins_with_everything_and_goes_on_with_what_changes(
     assert names[3:].count("members") == 0, "no member changed"
 
 
-async def test_only_so_many_may_listen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_feed_subscribers_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events_module, "LISTENERS_MAX", 1)
     async with shown(tmp_path) as agent, aiohttp.ClientSession() as session:
         async with session.get(f"{agent.url}{PREFIX}/events") as first:
@@ -205,7 +205,7 @@ async def test_only_so_many_may_listen(tmp_path: Path, monkeypatch: pytest.Monke
         (["top"], "3.0 kB from node-b in "),
     ],
 )
-async def test_commands_show_what_the_agent_tells_and_without_a_terminal_in_no_colour(
+async def test_commands_print_their_view_as_json_or_as_text_without_colour(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: list[str], said: str
 ) -> None:
     async with shown(tmp_path) as agent:
@@ -236,7 +236,7 @@ async def test_completion_knows_every_command_and_its_flags(capsys: pytest.Captu
         assert word in out
 
 
-async def test_what_bash_is_given_completes(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_bash_script_completes_commands_and_flags(capsys: pytest.CaptureFixture[str]) -> None:
     _, script, _ = await run("completion", "bash", capsys=capsys)
     for words, expected in ((["skvaller", "memb"], ["members"]), (["skvaller", "find", "--js"], ["--json"])):
         asked = f"COMP_WORDS=({' '.join(words)}); COMP_CWORD={len(words) - 1}; _skvaller; echo ${{COMPREPLY[@]}}"
@@ -247,7 +247,7 @@ async def test_what_bash_is_given_completes(capsys: pytest.CaptureFixture[str]) 
         assert out.decode().split() == expected
 
 
-async def test_the_first_digits_of_a_digest_are_enough_if_they_mean_one(tmp_path: Path) -> None:
+async def test_a_short_digest_is_accepted_if_it_is_unique(tmp_path: Path) -> None:
     async with shown(tmp_path) as agent:
         others = [Digest.of(str(number).encode()) for number in range(2000)]
         for each in (*others, DIGEST):
@@ -260,7 +260,7 @@ async def test_the_first_digits_of_a_digest_are_enough_if_they_mean_one(tmp_path
         assert "digests begin with" in (await agent.ask(f"find?what={many}", 400))["error"]
 
 
-async def test_what_passed_through_here_comes_before_all_that_the_cluster_holds(tmp_path: Path) -> None:
+async def test_a_short_digest_prefers_objects_that_this_node_served_recently(tmp_path: Path) -> None:
     async with shown(tmp_path) as agent:
         await agent.pull()
         twin = Digest("sha256", DIGEST.hex[:12] + "0" * 52)

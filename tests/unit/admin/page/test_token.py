@@ -22,16 +22,16 @@ TOKEN = "0123456789abcdef;,=%"
 
 @asynccontextmanager
 async def page(metrics: Metrics) -> AsyncGenerator[aiohttp.ClientSession]:
-    """A page behind the door, and a browser that keeps cookies."""
+    """A page behind the token middleware, and a client that keeps cookies."""
     routes = [Route("/-/", lambda _: PlainTextResponse("the page"))]
-    door = Middleware(TokenMiddleware, observer=metrics.face("page"), token=TOKEN)
+    middleware = Middleware(TokenMiddleware, observer=metrics.face("page"), token=TOKEN)
     jar = aiohttp.CookieJar(unsafe=True)  # an IP address may have cookies too
-    async with serving(Starlette(routes=routes, middleware=[door])) as url:
+    async with serving(Starlette(routes=routes, middleware=[middleware])) as url:
         async with aiohttp.ClientSession(url, cookie_jar=jar) as session:
             yield session
 
 
-async def test_a_browser_brings_the_token_once_and_then_has_a_cookie_that_scripts_and_other_sites_do_not() -> None:
+async def test_a_token_in_the_query_is_exchanged_for_a_protected_cookie() -> None:
     async with page(Metrics()) as browser:
         async with browser.get("/-/", params={"token": TOKEN}, allow_redirects=False) as response:
             assert response.status == 303
@@ -43,7 +43,7 @@ async def test_a_browser_brings_the_token_once_and_then_has_a_cookie_that_script
             assert await response.text() == "the page"
 
 
-async def test_a_program_sends_it_as_a_header() -> None:
+async def test_a_bearer_token_is_accepted() -> None:
     async with page(Metrics()) as program:
         async with program.get("/-/", headers={"Authorization": f"Bearer {TOKEN}"}) as response:
             assert response.status == 200
@@ -64,9 +64,11 @@ async def test_a_program_sends_it_as_a_header() -> None:
         ("/-/nowhere", {}),
     ],
 )
-async def test_anything_else_is_refused_says_how_to_come_in_and_is_counted(path: str, headers: dict[str, str]) -> None:
+async def test_a_request_without_the_token_is_refused_with_instructions_and_counted(
+    path: str, headers: dict[str, str]
+) -> None:
     metrics = Metrics()
-    async with page(metrics) as stranger, stranger.get(path, headers=headers) as response:
+    async with page(metrics) as client, client.get(path, headers=headers) as response:
         assert response.status == 401
         assert "/-/?token=TOKEN" in await response.text()
     assert metrics.refusals("page", "token") == 1
@@ -87,7 +89,7 @@ def test_a_file_without_a_usable_token_is_an_error_that_names_it(tmp_path: Path,
 @pytest.mark.parametrize(
     "text", [f" {TOKEN}\n", f"\ufeff# for the page, since May\r\n\r\n{TOKEN}\r\n", f"{TOKEN}\n#{TOKEN}old\n"]
 )
-def test_white_space_and_comments_are_no_part_of_the_token(tmp_path: Path, text: str) -> None:
+def test_white_space_and_comments_around_the_token_are_ignored(tmp_path: Path, text: str) -> None:
     file = tmp_path / "token"
     file.write_bytes(text.encode())
     assert read_token(file) == TOKEN

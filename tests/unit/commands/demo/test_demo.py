@@ -1,4 +1,4 @@
-"""The demo's parts: its client notices what is wrong, and its promises are really checked."""
+"""The parts of the demo: its client detects errors, and its claims fail when they are not true."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class Notes:
-    """A progress that writes down what it is told."""
+class RecordedProgress:
+    """Records the progress of a pull."""
 
     def __init__(self) -> None:
         self.expected: dict[str, int] = {}
@@ -61,7 +61,7 @@ def build_small_image(layout: Path) -> list[Digest]:
 
 async def test_a_pull_fetches_and_hashes_every_object(tmp_path: Path) -> None:
     layers = build_small_image(tmp_path)
-    notes = Notes()
+    notes = RecordedProgress()
     async with DemoRegistry(tmp_path) as registry:
         objects = await pull(registry.url, REPOSITORY, TAG, notes)
     assert [fetched.name for fetched in objects] == ["manifest", "config", "layer 1", "layer 2"]
@@ -79,7 +79,7 @@ async def test_a_pull_notices_wrong_bytes(tmp_path: Path) -> None:
     async with DemoRegistry(tmp_path) as registry:
         file = tmp_path / "blobs" / "sha256" / layer.hex
         file.write_bytes(bytes(file.stat().st_size))
-        objects = await pull(registry.url, REPOSITORY, TAG, Notes())
+        objects = await pull(registry.url, REPOSITORY, TAG, RecordedProgress())
     assert [fetched.right for fetched in objects] == [True, True, True, False]
 
 
@@ -88,7 +88,7 @@ async def test_a_pull_that_misses_an_object_fails(tmp_path: Path) -> None:
     async with DemoRegistry(tmp_path) as registry:
         (tmp_path / "blobs" / "sha256" / layer.hex).unlink()
         with pytest.raises(PullError, match="layer 1: the agent answered 404"):
-            await pull(registry.url, REPOSITORY, TAG, Notes())
+            await pull(registry.url, REPOSITORY, TAG, RecordedProgress())
 
 
 async def test_a_stopped_registry_refuses_connections(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ async def test_a_stopped_registry_refuses_connections(tmp_path: Path) -> None:
         url = registry.url
         await registry.stop()
         with pytest.raises(PullError, match="refused"):
-            await pull(url, REPOSITORY, TAG, Notes())
+            await pull(url, REPOSITORY, TAG, RecordedProgress())
 
 
 def test_the_demos_image_has_layers_of_about_one_size(tmp_path: Path) -> None:
@@ -108,7 +108,9 @@ def test_the_demos_image_has_layers_of_about_one_size(tmp_path: Path) -> None:
     assert blobs[LAYERS - 1] * 2 > blobs[0]
 
 
-async def test_an_agent_that_cannot_start_is_told_with_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_agent_that_cannot_start_is_reported_with_its_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "node-x-layout").write_text("in the way of the directory")
     monkeypatch.setenv("SKVALLER_STORE", "nonsense that is not meant for the demo")
     with pytest.raises(SceneError, match=r"(?s)node-x ended with 1:\n.*cannot be used as an image layout"):
@@ -135,7 +137,7 @@ def fetched(server: str, name: str = "layer 1") -> Fetched:
 
 
 def good_pulls() -> list[Pulled]:
-    """What the pulls are when all is well."""
+    """The pulls of a successful demo."""
     by_peers = [fetched("peer a"), fetched("peer b")]
     return [
         Pulled("a", [fetched("upstream"), fetched("upstream")], 1.0, 3, 20),
@@ -160,7 +162,7 @@ def test_all_claims_hold_when_all_is_well() -> None:
         (3, [fetched("store"), fetched("peer a")], 4),
     ],
 )
-def test_a_pull_that_went_otherwise_breaks_its_claim(place: int, objects: list[Fetched], broken: int) -> None:
+def test_a_wrong_source_or_digest_breaks_its_claim(place: int, objects: list[Fetched], broken: int) -> None:
     pulls = good_pulls()
     pulls[place] = replace(pulls[place], objects=objects)
     assert [number for number, claim in enumerate(check(pulls)) if not claim.held] == [broken]

@@ -1,4 +1,4 @@
-"""Images that were built are read back by other means: `json`, `tarfile` and `hashlib`."""
+"""Checks built images with independent tools: `json`, `tarfile` and `hashlib`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 
 def read_blob(layout: Path, digest: str) -> bytes:
-    """A blob of the layout, once its name was seen to be its digest."""
+    """Read a blob of the layout, and check its digest."""
     data = (layout / "blobs" / "sha256" / digest.removeprefix("sha256:")).read_bytes()
     assert digest == f"sha256:{hashlib.sha256(data).hexdigest()}"
     return data
 
 
 def read_document(layout: Path, descriptor: Descriptor | dict[str, Any]) -> dict[str, Any]:
-    """The JSON object behind a descriptor, once its size was seen to be right."""
+    """Read the JSON object that a descriptor refers to, and check its size."""
     if isinstance(descriptor, Descriptor):
         digest, size = str(descriptor.digest), descriptor.size
     else:

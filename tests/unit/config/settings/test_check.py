@@ -1,4 +1,4 @@
-"""`skvaller serve --check`, on a machine that is no node."""
+"""`skvaller serve --check`, on a machine that does not have the node's files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands find the agent of a machine where its settings say that it listens."""
+"""Commands find the agent's port in the machine's settings file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mirror.config.settings import installed
 
 @pytest.fixture
 def settings_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    import_module("mirror.commands.every")  # which keeps the real file's name for --help
+    import_module("mirror.commands.every")  # imported first, so that --help keeps the real file's name
     for name in ("SKVALLER_CLIENT_PORT", "SKVALLER_CONFIG"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(installed, "SETTINGS_FILE", tmp_path / "skvaller" / "skvaller.toml")
@@ -42,13 +42,13 @@ def test_the_file_is_read_as_the_agent_reads_it(settings_file: Path, text: bytes
 
 
 @pytest.mark.parametrize("text", [b"\xff", b"client_port", b"["])
-def test_a_file_that_cannot_be_read_is_passed_over(settings_file: Path, text: bytes) -> None:
+def test_an_unreadable_file_is_ignored(settings_file: Path, text: bytes) -> None:
     settings_file.parent.mkdir()
     settings_file.write_bytes(text)
     assert installed.client_url() == "http://127.0.0.1:29990"
 
 
-def test_everybody_can_read_it_whatever_the_umask_was_at_the_installation(settings_file: Path, tmp_path: Path) -> None:
+def test_the_installed_file_is_world_readable_whatever_the_umask(settings_file: Path, tmp_path: Path) -> None:
     before = os.umask(0o077)
     try:
         Record(tmp_path / "state" / "installed.json").write(settings_file, "client_port = 929\n")
@@ -58,7 +58,7 @@ def test_everybody_can_read_it_whatever_the_umask_was_at_the_installation(settin
     assert settings_file.stat().st_mode & 0o777 == 0o644
 
 
-def test_help_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_names_the_settings_file(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["status", "--help"])
     assert "/etc/skvaller/skvaller.toml" in capsys.readouterr().out.replace("\n", " ")

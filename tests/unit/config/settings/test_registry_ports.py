@@ -1,4 +1,4 @@
-"""Ports that stand for one registry: what an operator may write, and what a client is told there."""
+"""Ports that each serve one registry: parsing the setting, and the responses on such a port."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REGISTRY = "registry.test"
 CHALLENGE = 'Bearer realm="https://auth.test/token",service="registry"'
 
 
-def test_ports_are_read_with_the_registries_that_they_stand_for() -> None:
+def test_registry_ports_are_parsed_and_formatted() -> None:
     ports = read_registry_ports("docker.io=29996, reg.example:5000=29997 [::1]:5000=29998")
     assert ports == (
         RegistryPort("docker.io", 29996),
@@ -50,20 +50,20 @@ def test_ports_are_read_with_the_registries_that_they_stand_for() -> None:
         (",".join(f"r{number}.io={number + 1}" for number in range(REGISTRY_PORTS_MAX + 1)), "at most"),
     ],
 )
-def test_what_is_wrong_is_told_with_what_is_allowed(text: str, said: str) -> None:
+def test_an_invalid_value_is_refused_with_what_is_allowed(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         read_registry_ports(text)
 
 
 @pytest.mark.parametrize("ports", [(29991,), (30001, 30001)])
-def test_they_differ_from_all_other_ports(ports: tuple[int, ...]) -> None:
+def test_registry_ports_must_differ_from_all_other_ports(ports: tuple[int, ...]) -> None:
     each = tuple(RegistryPort(f"r{number}.io", port) for number, port in enumerate(ports))
     with pytest.raises(SettingsError, match="must differ"):
         Settings(registry_ports=each)
 
 
-class Asked:
-    """A source that keeps what it is asked for, and has nothing."""
+class RecordingSource:
+    """A source that records its requests and refuses them with 404."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
@@ -78,45 +78,45 @@ class Asked:
 
 
 async def get(
-    source: Asked, path: str, greet: Callable[[str | None], Awaitable[None]] | None = None
+    source: RecordingSource, path: str, greet: Callable[[str | None], Awaitable[None]] | None = None
 ) -> tuple[int, str]:
-    """The status and the challenge that the port of `REGISTRY` answers."""
+    """The status and the challenge with which the port of `REGISTRY` responds."""
     app = create_registry(source, Metrics().face("client"), itself=REGISTRY, greet=greet)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}{path}", headers={"Authorization": "Bearer x"}) as response:
             return response.status, response.headers.get("WWW-Authenticate", "")
 
 
-async def test_what_is_asked_there_is_asked_of_that_registry_for_a_client_that_cannot_go_elsewhere() -> None:
-    asked = Asked()
-    await get(asked, "/v2/library/nginx/manifests/v1")
-    await get(asked, f"/v2/docker.io/app/blobs/{Digest.of(b'x')}")
-    repositories = [request.repository for request in asked.requests]
+async def test_requests_on_the_port_go_to_its_registry_and_cannot_fall_back() -> None:
+    source = RecordingSource()
+    await get(source, "/v2/library/nginx/manifests/v1")
+    await get(source, f"/v2/docker.io/app/blobs/{Digest.of(b'x')}")
+    repositories = [request.repository for request in source.requests]
     assert repositories == [Repository(REGISTRY, "library/nginx"), Repository(REGISTRY, "docker.io/app")]
-    assert [(request.all_or_nothing, request.authorization) for request in asked.requests] == [(True, "Bearer x")] * 2
+    assert [(request.all_or_nothing, request.authorization) for request in source.requests] == [(True, "Bearer x")] * 2
 
 
-async def test_what_a_client_accepts_in_several_lines_is_asked_for_in_one() -> None:
-    asked = Asked()
+async def test_several_accept_headers_are_joined_into_one() -> None:
+    source = RecordingSource()
     kinds = [OCI_MANIFEST, DOCKER_MANIFEST, f"{DOCKER_MANIFEST.replace('v2', 'v1')}", DOCKER_LIST, OCI_INDEX, "*/*"]
-    app = create_registry(asked, Metrics().face("client"), itself=REGISTRY)
+    app = create_registry(source, Metrics().face("client"), itself=REGISTRY)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         headers = [("Accept", kind) for kind in kinds]
         async with session.get(f"{base}/v2/library/nginx/manifests/v1", headers=headers) as response:
             assert response.status == 404
-    assert [request.accept for request in asked.requests] == [", ".join(kinds)]
+    assert [request.accept for request in source.requests] == [", ".join(kinds)]
 
 
-async def test_the_greeting_there_is_the_registrys_own_challenge() -> None:
+async def test_the_version_check_returns_the_registrys_own_challenge() -> None:
     heard = []
 
     async def greet(authorization: str | None) -> None:
         heard.append(authorization)
         raise RefusedError(401, (("WWW-Authenticate", CHALLENGE),), b"no")
 
-    assert await get(Asked(), "/v2/", greet) == (401, CHALLENGE)
+    assert await get(RecordingSource(), "/v2/", greet) == (401, CHALLENGE)
     assert heard == ["Bearer x"]
-    assert await get(Asked(), "/v2/") == (200, "")
+    assert await get(RecordingSource(), "/v2/") == (200, "")
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ async def test_a_registry_is_asked_for_its_challenge_with_the_clients_own_header
     assert (server.heard[0].path, server.heard[0].headers["authorization"]) == ("/v2/", "Bearer x")
 
 
-async def test_a_registry_that_does_not_answer_wants_nobody_to_say_who_they_are(
+async def test_an_unresponsive_registry_causes_no_challenge(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def silent(_: Heard, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""The tables of the configuration file are read whole, and refused with the place and what is allowed there."""
+"""The registry tables of the settings file: how they are parsed, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pem(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def locked(tmp_path: Path, pem: Path) -> Path:
-    """The same key, with a password."""
+    """The key of `pem`, encrypted with a password."""
     key = load_pem_private_key(pem.read_bytes(), None)
     file = tmp_path / "locked.pem"
     password = BestAvailableEncryption(b"password")
@@ -79,13 +79,13 @@ def test_every_key_is_read(pem: Path) -> None:
     )
 
 
-def test_what_a_table_leaves_out_is_taken_from_the_star() -> None:
+def test_a_table_inherits_missing_keys_from_the_star_table() -> None:
     settings = read_tables({"*": {"tags": "cluster", "tag_ttl_s": 60}, "docker.io": {"tag_ttl_s": 30}})
     assert settings["docker.io"].policy.tag_ttl_s == 30
     assert settings["docker.io"].policy.tag_rule("library/nginx", Tag("v1")) is Tags.CLUSTER
 
 
-def test_a_mirror_alone_is_asked_before_the_registry_where_it_usually_is() -> None:
+def test_a_table_with_only_mirrors_keeps_the_registrys_default_url_last() -> None:
     settings = read_tables({"docker.io": {"mirrors": [{"url": "http://cache.corp"}]}})
     assert [each.url for each in settings["docker.io"].endpoints] == [
         "http://cache.corp",
@@ -93,7 +93,7 @@ def test_a_mirror_alone_is_asked_before_the_registry_where_it_usually_is() -> No
     ]
 
 
-def test_the_form_that_fits_on_a_line_takes_the_same_keys() -> None:
+def test_the_flag_form_accepts_the_same_keys() -> None:
     settings = read_words("registry.corp=https://10.1.2.3,authorize=upstream,tag_ttl_s=60 docker.io=http://cache")
     assert settings["registry.corp"].policy.authorize is Authorize.UPSTREAM
     assert settings["docker.io"].endpoints == (Endpoint("http://cache"),)
@@ -189,13 +189,13 @@ def test_the_examples_of_the_documentation_mean_what_it_says(tmp_path: Path, pem
     ]
 
 
-def test_tables_that_are_no_tables_are_refused() -> None:
+def test_values_that_are_not_tables_are_refused() -> None:
     for tables in ("x", {"docker.io": "https://x"}):
         with pytest.raises(TableError):
             read_tables(tables)
 
 
-def test_the_line_of_a_key_is_found_as_people_write_them() -> None:
+def test_line_of_finds_keys_in_common_toml_layouts() -> None:
     text = 'a = 1\n[registries . "docker.io"] # here\nurl = """\n[x]\n"""\nb.c = 2\n[[list]]\nd = 3\n'
     assert line_of(text, ("a",)) == 1
     assert line_of(text, ("registries", "docker.io")) == 2
@@ -204,7 +204,7 @@ def test_the_line_of_a_key_is_found_as_people_write_them() -> None:
     assert line_of(text, ("nowhere",)) is None
 
 
-def test_a_table_that_does_not_say_who_is_let_in_opens_nothing() -> None:
+def test_a_table_without_authorize_inherits_the_protection_of_its_pattern() -> None:
     registries = read_tables(
         {
             "*.corp": {"authorize": "upstream", "unreachable": "open", "mirror": False},
@@ -220,7 +220,7 @@ def test_a_table_that_does_not_say_who_is_let_in_opens_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", ["registry.corp:5000", "*", "*.corp"])
-def test_a_name_that_is_no_key_without_quotation_marks_is_refused_with_them(tmp_path: Path, name: str) -> None:
+def test_an_unquoted_registry_name_is_refused_with_its_quoted_form(tmp_path: Path, name: str) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text(f"[registries.{name}]\nmirror = false\n")
     with pytest.raises(SettingsError, match=re.escape(f'[registries."{name}"]')):
@@ -248,7 +248,7 @@ def test_a_pattern_may_begin_with_the_name_of_its_registry(table: str, pattern: 
         assert policy.mirrors(Repository(registry, name), Tag("v1")) is mirrored
 
 
-def test_a_short_name_is_one_of_docker_hubs_own_images_there_alone() -> None:
+def test_a_short_name_gets_the_library_prefix_only_for_docker_hub() -> None:
     registries = read_tables({"*": {"include": ["nginx"], "tag_rules": {"nginx:v*": "never"}}, "docker.io": {}})
     policy = Policy({name: each.policy for name, each in registries.items()})
     for registry, name in (("docker.io", "library/nginx"), ("quay.io", "nginx")):
@@ -257,13 +257,13 @@ def test_a_short_name_is_one_of_docker_hubs_own_images_there_alone() -> None:
     assert not policy.mirrors(Repository("quay.io", "library/nginx"), None)
 
 
-def test_a_project_that_is_called_like_a_registry_stays_one() -> None:
+def test_a_project_named_like_another_registry_is_treated_as_a_project() -> None:
     registries = read_tables({"harbor.corp": {"exclude": ["docker.io/*"]}})
     assert list(registries) == ["harbor.corp"]
     assert not registries["harbor.corp"].policy.mirrors("docker.io/library/nginx", None)
 
 
-def test_the_host_of_docker_hub_is_told_to_be_no_name_of_images() -> None:
+def test_rules_for_docker_hubs_api_host_cause_a_warning() -> None:
     (remark,) = other_names(["registry-1.docker.io", "quay.io", "docker.io"])
     assert "registry-1.docker.io" in remark
     assert 'write [registries."docker.io"]' in remark

@@ -1,4 +1,4 @@
-"""The schema says of a configuration file what the agent would say."""
+"""The JSON schema accepts and refuses the same settings files as the agent."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ mirror = false
 
 
 def accepted(text: str, directory: Path) -> bool:
-    """What the agent says of a file."""
+    """Whether the agent accepts a file with this text."""
     file = directory / "skvaller.toml"
     file.write_text(text)
     try:
@@ -61,7 +61,7 @@ def accepted(text: str, directory: Path) -> bool:
     return True
 
 
-def test_the_schema_is_a_schema() -> None:
+def test_the_schema_is_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(settings_schema())
 
 
@@ -102,14 +102,14 @@ def test_a_wrong_file_is_refused_by_both(text: str, tmp_path: Path) -> None:
     assert not VALIDATOR.is_valid(tomllib.loads(text))
 
 
-def test_every_default_is_what_the_schema_allows() -> None:
+def test_the_schema_allows_every_default() -> None:
     for setting in fields(Settings):
         default = str(setting.default) if isinstance(setting.default, Path) else setting.default
         if isinstance(default, str | int | float) and default != "":
             VALIDATOR.validate({setting.name: default})
 
 
-def test_every_setting_and_every_key_is_in_the_schema_with_what_it_means() -> None:
+def test_the_schema_describes_every_setting_and_every_registry_key() -> None:
     properties = settings_schema()["properties"]
     assert set(properties) == {setting.name for setting in fields(Settings)}
     table = properties["registries"]["additionalProperties"]["properties"]
@@ -118,7 +118,7 @@ def test_every_setting_and_every_key_is_in_the_schema_with_what_it_means() -> No
         assert each["description"].endswith(".")
 
 
-def test_the_command_prints_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_schema_command_prints_the_schema(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["schema"])
     assert ended.value.code == 0

@@ -1,4 +1,4 @@
-"""A secret that every user of the machine can read is told, with the file."""
+"""Detecting secret files that other users can read or change."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mirror.config.settings.settings import load
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """A directory that everybody gets into, which pytest's own are not."""
+    """A directory that other users can traverse, unlike pytest's own."""
     with TemporaryDirectory() as name:
         Path(name).chmod(0o755)
         yield Path(name)

@@ -14,7 +14,7 @@ from mirror.pull.policy import Authorize, RegistryPolicy, Tags
 from mirror.upstream.endpoints import Endpoint, Registries
 
 
-def test_flags_go_before_the_environment_before_the_file_before_the_default(tmp_path: Path) -> None:
+def test_flags_override_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text("client_port = 1001\npeer_port = 1002\nrouter_port = 1003\n")
     settings = load({"client_port": "3001"}, {"SKVALLER_CLIENT_PORT": "2001", "SKVALLER_PEER_PORT": "2002"}, file)
@@ -22,7 +22,7 @@ def test_flags_go_before_the_environment_before_the_file_before_the_default(tmp_
     assert settings.publish_port == 29992
 
 
-def test_lists_and_registries_are_read_alike_from_everywhere(tmp_path: Path) -> None:
+def test_lists_and_registries_are_parsed_alike_from_the_file_and_from_flags(tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
     trustme.CA().cert_pem.write_to_path(str(ca))
     file = tmp_path / "skvaller.toml"
@@ -92,7 +92,7 @@ def test_a_wrong_value_is_refused_with_its_name_the_value_and_what_is_allowed(
         ('[registries."docker.io"]\nurl = "x"\n', "docker.io"),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_place(tmp_path: Path, text: str, named: str) -> None:
+def test_an_invalid_file_is_refused_with_the_location_of_the_error(tmp_path: Path, text: str, named: str) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text(text)
     with pytest.raises(SettingsError) as refusal:
@@ -102,20 +102,20 @@ def test_a_wrong_file_is_refused_with_its_place(tmp_path: Path, text: str, named
 
 
 @pytest.mark.parametrize("text", ["client_port =\u00a01001", "name = \u201cnode-1\u201d"])
-def test_a_character_that_a_page_put_for_a_plain_one_is_named(tmp_path: Path, text: str) -> None:
+def test_a_typographic_space_or_quotation_mark_is_named_in_the_error(tmp_path: Path, text: str) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text(f"mirroring = true\r\n{text}\r\n")
     with pytest.raises(SettingsError, match=r"line 2, .*U\+(00A0|201C) with a (space|plain quotation mark)"):
         load({}, {}, file)
 
 
-def test_words_may_be_in_capitals() -> None:
+def test_choices_are_case_insensitive() -> None:
     settings = load({"log_level": "INFO", "registries": "docker.io=https://x,tags=Cluster"}, {}, None)
     assert settings.log_level == "info"
     assert settings.registries["docker.io"].policy.tags is Tags.CLUSTER
 
 
-def test_a_file_that_is_not_there_is_refused(tmp_path: Path) -> None:
+def test_a_missing_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="nowhere"):
         load({}, {}, tmp_path / "nowhere.toml")
 
@@ -127,17 +127,17 @@ def test_without_a_secret_an_agent_listens_on_loopback_only(tmp_path: Path) -> N
     assert settings.advertise_address == "10.0.0.7"
 
 
-def test_an_address_that_reaches_no_node_is_not_advertised(tmp_path: Path) -> None:
+def test_the_unspecified_address_cannot_be_advertised(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="advertise_address"):
         load({"address": "0.0.0.0", "secret_file": str(tmp_path / "secret")}, {}, None)
 
 
-def test_two_ports_that_are_one_are_refused() -> None:
+def test_two_equal_ports_are_refused() -> None:
     with pytest.raises(SettingsError, match="differ"):
         load({"client_port": "29991"}, {}, None)
 
 
-def test_every_setting_says_what_it_means() -> None:
+def test_every_setting_has_a_help_text() -> None:
     for setting in fields(Settings):
         assert setting.metadata["help"].endswith("."), setting.name
 
@@ -153,7 +153,7 @@ exclude = ["*:latest"]
 """
 
 
-def test_a_flag_says_where_registries_are_and_the_rules_of_the_file_stay(tmp_path: Path) -> None:
+def test_a_flag_replaces_a_registrys_url_and_keeps_the_files_rules(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text(FILE)
     flags = {"registries": "registry.corp:5000=https://10.1.2.3 docker.io=https://new.example,tags=never"}
@@ -174,21 +174,21 @@ def test_sizes_have_units() -> None:
     assert load({"layout_bytes_max": "5 GB"}, {}, None).layout_bytes_max == 5 * 10**9
 
 
-def test_docker_io_is_reached_where_its_api_lives_unless_set_otherwise() -> None:
+def test_docker_io_defaults_to_its_api_host() -> None:
     assert Registries({}).endpoints("docker.io") == (Endpoint("https://registry-1.docker.io"),)
     assert Registries({}).endpoints("ghcr.io") == (Endpoint("https://ghcr.io"),)
     assert Registries({"docker.io": (Endpoint("http://cache"),)}).endpoints("docker.io") == (Endpoint("http://cache"),)
 
 
 @pytest.mark.parametrize("text", ["[", "x = " + "[" * 5000, "x = " + "1" * 5000, b"\xff"], ids=range(4))
-def test_a_file_that_is_no_toml_is_refused(tmp_path: Path, text: str | bytes) -> None:
+def test_a_file_that_is_not_toml_is_refused(tmp_path: Path, text: str | bytes) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(SettingsError, match=str(file)):
         load({}, {}, file)
 
 
-def test_an_empty_variable_counts_as_one_that_is_not_set(tmp_path: Path) -> None:
+def test_an_empty_variable_is_treated_as_unset(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text('zone = "a"\nseeds = ["10.0.0.7:29993"]\n')
     empty = {f"SKVALLER_{setting.name.upper()}": "" for setting in fields(Settings)}
@@ -202,8 +202,8 @@ def test_variables_from_a_file_with_crlf_are_read_without_it() -> None:
     assert (settings.client_port, settings.name, settings.seeds) == (1001, "node-1", ("a:1",))
 
 
-def test_the_variables_of_a_service_are_no_settings() -> None:
-    """Kubernetes makes them for a Service called `skvaller-metrics`, in each pod of its namespace."""
+def test_the_variables_of_a_kubernetes_service_are_ignored() -> None:
+    """Kubernetes creates them for a Service called `skvaller-metrics`, in each pod of its namespace."""
     environment = {
         "SKVALLER_METRICS_PORT": "tcp://10.96.0.7:29994",
         "SKVALLER_METRICS_PORT_29994_TCP": "tcp://10.96.0.7:29994",
@@ -226,13 +226,13 @@ def test_the_variables_of_a_service_are_no_settings() -> None:
         ("SKVALLER_CONFIG_FILE", "SKVALLER_CONFIG"),
     ],
 )
-def test_a_misspelt_variable_is_told_with_the_name_that_was_meant(variable: str, meant: str) -> None:
+def test_a_misspelt_variable_causes_a_warning_with_the_nearest_name(variable: str, meant: str) -> None:
     (remark,) = unread({variable: "x", "SKVALLER_CONFIG": "/x", "SKVALLER_NAME": "a", "PATH": "/bin"})
     assert variable in remark
     assert f"did you mean {meant}?" in remark
 
 
-def test_a_misspelt_key_is_refused_with_the_name_that_was_meant(tmp_path: Path) -> None:
+def test_a_misspelt_key_is_refused_with_the_nearest_name(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     for text, meant in {"client_prot = 1": "client_port", '[registries."docker.io"]\nexcludes = []': "exclude"}.items():
         file.write_text(text)
@@ -260,7 +260,7 @@ def test_a_file_means_the_same_however_an_editor_saves_it(tmp_path: Path, clean:
         assert load({}, {}, file) == settings
 
 
-def test_what_a_file_is_about_to_have_is_read_as_if_it_had_it(tmp_path: Path) -> None:
+def test_content_can_be_validated_before_its_file_exists(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     assert load({}, {}, file, "client_port = 929\n").client_port == 929
     with pytest.raises(SettingsError, match=f"{file}.*line 2.*client_port"):

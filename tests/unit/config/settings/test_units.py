@@ -30,7 +30,7 @@ def test_every_duration_takes_a_unit():
         ("pieces = False", "pieces = false"),
     ],
 )
-def test_an_unquoted_value_is_answered_with_the_line_to_write(written, right, end):
+def test_the_error_for_an_unquoted_value_shows_the_line_to_write(written, right, end):
     with pytest.raises(SettingsError, match=f"write {right}$"):
         read(written + end)
     assert read(right) != read("")

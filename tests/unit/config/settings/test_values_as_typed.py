@@ -27,7 +27,7 @@ def test_a_seed_without_a_port_has_the_default_one(text: str, seeds: tuple[str, 
 
 
 @pytest.mark.parametrize("text", ["29993", ":29993", "10.0.0.7:", "10.0.0.7:0", "10.0.0.0/24", "[fd00::7", "<html>"])
-def test_what_is_no_seed_is_refused(text: str) -> None:
+def test_an_invalid_seed_is_refused(text: str) -> None:
     with pytest.raises(SettingsError, match="port"):
         load({"seeds": text}, {}, None)
 
@@ -41,7 +41,7 @@ def test_a_size_can_have_a_fraction(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["1.5", "1.G", "1,5G", "-1G", "500m"])
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(SettingsError, match=r"1\.5G"):
         load({"spool_bytes_max": text}, {}, None)
 
@@ -65,7 +65,7 @@ def test_the_reason_for_refusing_a_long_list_is_not_buried(last: str, reason: st
     assert len(str(refusal.value)) < 500
 
 
-def test_a_setting_below_a_table_is_to_be_moved_above_it(tmp_path: Path) -> None:
+def test_the_error_for_a_setting_inside_a_table_says_to_move_it(tmp_path: Path) -> None:
     file = tmp_path / "skvaller.toml"
     file.write_text('[registries."registry.corp"]\nauthorize = "upstream"\n\nprefetch_images = ["nginx"]\n')
     with pytest.raises(SettingsError, match=r"line 4: .* move prefetch_images above the first \[table\]"):

@@ -1,4 +1,4 @@
-"""The journal keeps what was answered, and the log has a line of each."""
+"""The journal records each response, and writes a log line for it."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ DATA = b"x" * 3000
 DIGEST = Digest.of(DATA)
 
 
-class Held:
-    """Gives the first bytes, and the rest when it may."""
+class PausedBody:
+    """A body that sends its first bytes, and the rest once `may_end` is set."""
 
     def __init__(self) -> None:
         self.may_end = asyncio.Event()
@@ -44,8 +44,8 @@ class Held:
         yield DATA[1000:]
 
 
-class Giving:
-    """A source that a peer gave the object to, after another one did not have it."""
+class PeerSource:
+    """A source whose object appears to come from one peer, after another one no longer had it."""
 
     def __init__(self, body: Body | None = None) -> None:
         self.body = body or MemoryBody(DATA)
@@ -63,7 +63,7 @@ class Giving:
 async def journalled(face: str, body: Body | None = None) -> AsyncGenerator[tuple[Journal, aiohttp.ClientSession]]:
     journal = Journal()
     observer = journal.face(face, Metrics().face(face))
-    async with serving(create_registry(Giving(body), observer)) as url, aiohttp.ClientSession(url) as session:
+    async with serving(create_registry(PeerSource(body), observer)) as url, aiohttp.ClientSession(url) as session:
         yield journal, session
 
 
@@ -95,7 +95,7 @@ async def test_a_pull_is_one_entry_and_one_line_with_source_bytes_time_steps_and
     assert (written["digest"], written["steps"]) == (str(DIGEST), list(entry.steps))
 
 
-async def test_what_a_peer_is_given_is_told_with_its_name_and_is_not_the_last_answer_of_the_runtime(
+async def test_an_upload_is_logged_with_the_peers_name_and_is_not_the_runtimes_last_response(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "mirror.journal")
@@ -107,7 +107,7 @@ async def test_what_a_peer_is_given_is_told_with_its_name_and_is_not_the_last_an
     assert journal.last("registry.test", f"lib/app/blobs/{DIGEST}") is None
 
 
-async def test_a_pull_by_tag_is_named_by_it_and_a_pull_by_digest_is_not(caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_a_pull_by_tag_is_recorded_with_a_tag(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "mirror.journal")
     containerd, podman = [("HEAD", "v1"), ("GET", DIGEST)], [("GET", "v2")]
     already_here, by_digest = [("HEAD", "v3")], [("HEAD", DIGEST), ("GET", DIGEST)]
@@ -119,8 +119,8 @@ async def test_a_pull_by_tag_is_named_by_it_and_a_pull_by_digest_is_not(caplog: 
     assert caplog.messages[0].startswith(f"registry.test/app:v1 resolved to {DIGEST}")
 
 
-async def test_an_answer_is_seen_while_it_is_given() -> None:
-    body = Held()
+async def test_a_response_is_listed_while_it_is_in_progress() -> None:
+    body = PausedBody()
     async with journalled("client", body) as (journal, session), asyncio.timeout(5):
         fetching = asyncio.create_task(fetch(session))
         while [entry.bytes for entry in journal.running()] != [1000]:
@@ -133,7 +133,7 @@ async def test_an_answer_is_seen_while_it_is_given() -> None:
         assert [entry.bytes for entry in journal.recent()] == [3000]
 
 
-async def test_only_so_much_is_kept_and_the_latest_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_journal_drops_its_oldest_entries_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_module, "ENTRIES_MAX", 2)
     async with journalled("client") as (journal, session):
         for name in ("a", "b", "c"):
@@ -180,7 +180,7 @@ class Clock:
         return self.now
 
 
-def test_the_same_warning_is_not_written_without_end_and_what_was_left_out_is_told() -> None:
+def test_repeated_warnings_are_rate_limited_and_the_dropped_ones_counted() -> None:
     clock = Clock()
     limit = RateLimit(clock)
 

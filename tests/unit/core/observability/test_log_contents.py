@@ -1,4 +1,4 @@
-"""What gets into the log: no line that somebody else wrote, and never a credential."""
+"""The log never contains a forged line or a credential."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def logged(formatter: logging.Formatter, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_nobody_writes_a_line_of_their_own_or_speaks_to_the_terminal(text: str) -> None:
+def test_untrusted_text_cannot_forge_log_lines_or_control_the_terminal(text: str) -> None:
     line = logged(HumanFormatter("%(levelname)s %(message)s"), text)
     assert line.endswith(" left\n")
     assert line[:-1].isprintable()
@@ -45,12 +45,12 @@ def test_nobody_writes_a_line_of_their_own_or_speaks_to_the_terminal(text: str) 
     assert json.loads(line)["message"] == f"member {text} left"
 
 
-def test_what_is_printable_stays_as_it_is() -> None:
+def test_printable_text_is_logged_unchanged() -> None:
     assert logged(HumanFormatter("%(message)s"), "Zürich-ノード") == "member Zürich-ノード left\n"
 
 
 @pytest.mark.parametrize("formatter", [HumanFormatter("%(message)s"), JsonFormatter()], ids=["human", "json"])
-def test_bytes_that_are_no_text_do_not_lose_the_line(formatter: logging.Formatter) -> None:
+def test_undecodable_bytes_are_escaped(formatter: logging.Formatter) -> None:
     assert "\\udcff left" in logged(formatter, b"\xff".decode(errors="surrogateescape")).replace("\\\\", "\\")
 
 
@@ -58,7 +58,7 @@ URL = "https://name:pass@word@seeds.example:8443/list?token=c2VjcmV0#x"
 
 
 @pytest.mark.parametrize("formatter", [HumanFormatter("%(message)s"), JsonFormatter()], ids=["human", "json"])
-def test_a_url_is_written_without_what_lets_somebody_in(formatter: logging.Formatter) -> None:
+def test_a_url_is_logged_without_its_credentials(formatter: logging.Formatter) -> None:
     line = logged(formatter, URL)
     assert "https://seeds.example:8443/list?... left" in line
     try:
@@ -68,7 +68,7 @@ def test_a_url_is_written_without_what_lets_somebody_in(formatter: logging.Forma
     assert "pass" not in formatter.format(record)
 
 
-def test_what_is_no_url_stays_as_it_is() -> None:
+def test_text_without_credentials_is_unchanged() -> None:
     for text in ("what? a@b", "team/app@sha256:00", "http://registry.corp/v2/", "a://b c@d?e"):
         assert without_credentials(text) == text
 
@@ -96,13 +96,11 @@ async def test_a_clients_credentials_are_in_no_log_and_no_answer(caplog: pytest.
 
 
 @pytest.mark.parametrize("location", ["/storage?X-Amz-Signature={}&x='y'", "http://[?sig={}"])
-async def test_a_link_that_is_signed_is_told_without_its_signature(
-    caplog: pytest.LogCaptureFixture, location: str
-) -> None:
+async def test_a_signed_url_is_reported_without_its_signature(caplog: pytest.LogCaptureFixture, location: str) -> None:
     caplog.set_level(logging.DEBUG)
     digest = Digest.of(b"x")
 
-    async def lead_on(heard: Heard, writer: asyncio.StreamWriter) -> None:
+    async def redirect(heard: Heard, writer: asyncio.StreamWriter) -> None:
         if heard.path.startswith("/storage"):
             writer.write(b"garbage\r\n\r\n")
         else:
@@ -110,7 +108,7 @@ async def test_a_link_that_is_signed_is_told_without_its_signature(
 
     metrics = Metrics()
     async with (
-        scripted(lead_on) as server,
+        scripted(redirect) as server,
         Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
     ):
         async with (

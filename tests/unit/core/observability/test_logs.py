@@ -1,4 +1,4 @@
-"""The lines of answers are written some at a time, and none is lost or out of order."""
+"""The log lines of responses are written in batches, and none is lost or out of order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def handler() -> tuple[LateHandler, io.StringIO]:
     return late, stream
 
 
-async def test_lines_of_answers_wait_for_a_moment_or_for_another_line() -> None:
+async def test_response_lines_are_written_after_a_delay_or_with_the_next_other_line() -> None:
     late, stream = handler()
     late.handle(answer("one"))
     assert stream.getvalue() == ""
@@ -43,7 +43,7 @@ def test_outside_the_event_loop_a_line_is_written_at_once() -> None:
     assert stream.getvalue() == "INFO mirror.journal one\n"
 
 
-def test_a_line_of_an_answer_reads_like_any_other() -> None:
+def test_a_response_line_has_the_same_format_as_other_lines() -> None:
     formatter = HumanFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     ours = answer("text")
     other = logging.LogRecord("mirror.journal", logging.INFO, "", 0, "%s", ("text",), None)

@@ -1,4 +1,4 @@
-"""What is counted, from requests on real sockets; and that labels stay few, whatever clients ask for."""
+"""The metrics that requests on real sockets produce, and the bounds on their labels."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ DIGEST = Digest.of(DATA)
 
 
 @dataclass
-class Giving:
-    """A source that gives `DATA`, as if it came from elsewhere, or fails."""
+class FakeSource:
+    """A source that serves `DATA` with a chosen origin, or fails."""
 
     origin: str = "peer"
     zone: str = ""
@@ -68,8 +68,8 @@ def samples(metrics: Metrics, name: str) -> dict[tuple[str, ...], float]:
     }
 
 
-async def fetch(source: Giving, metrics: Metrics, *paths: str, headers: dict[str, str] | None = None) -> None:
-    """Ask the client face for each of the paths."""
+async def fetch(source: FakeSource, metrics: Metrics, *paths: str, headers: dict[str, str] | None = None) -> None:
+    """Request each path from a client listener."""
     async with serving(create_registry(source, metrics.face("client"))) as url, aiohttp.ClientSession() as session:
         for each in paths:
             async with session.get(url + each, headers=headers) as response:
@@ -78,7 +78,7 @@ async def fetch(source: Giving, metrics: Metrics, *paths: str, headers: dict[str
 
 async def test_a_pull_is_counted_by_source_registry_and_zone() -> None:
     metrics = Metrics("zone-a")
-    await fetch(Giving(zone="zone-b"), metrics, path())
+    await fetch(FakeSource(zone="zone-b"), metrics, path())
     assert samples(metrics, "skvaller_requests_total") == {("client", "registry.test", "peer", "2xx"): 1}
     assert samples(metrics, "skvaller_content_bytes_total") == {("client", "registry.test", "peer"): len(DATA)}
     assert samples(metrics, "skvaller_first_byte_seconds_count") == {("peer", "other"): 1}
@@ -86,10 +86,10 @@ async def test_a_pull_is_counted_by_source_registry_and_zone() -> None:
     assert samples(metrics, "skvaller_misses_total") == {("absent", "store"): 1}
 
 
-async def test_an_answer_that_sends_the_runtime_to_the_registry_is_counted_as_such_and_a_refusal_is_not() -> None:
+async def test_a_fallback_to_the_registry_is_counted_as_aside_and_a_refusal_is_not() -> None:
     metrics = Metrics()
     for failure in (NotFoundError("no"), UnavailableError("down"), RefusedError(401)):
-        await fetch(Giving(failure=failure), metrics, path())
+        await fetch(FakeSource(failure=failure), metrics, path())
     assert samples(metrics, "skvaller_requests_total") == {
         ("client", "registry.test", "aside", "4xx"): 1,
         ("client", "registry.test", "aside", "5xx"): 1,
@@ -97,15 +97,15 @@ async def test_an_answer_that_sends_the_runtime_to_the_registry_is_counted_as_su
     }
 
 
-async def test_clients_cannot_make_more_than_so_many_registries() -> None:
+async def test_the_number_of_registry_labels_is_limited() -> None:
     metrics = Metrics()
-    await fetch(Giving(), metrics, *(path(f"r{number}.test") for number in range(REGISTRIES_MAX + 3)))
+    await fetch(FakeSource(), metrics, *(path(f"r{number}.test") for number in range(REGISTRIES_MAX + 3)))
     counted = samples(metrics, "skvaller_content_bytes_total")
     assert len(counted) == REGISTRIES_MAX + 1
     assert counted["client", "other", "peer"] == 3 * len(DATA)
 
 
-async def test_every_step_is_counted_and_only_so_many_are_kept() -> None:
+async def test_every_step_is_counted_even_if_the_trace_is_full() -> None:
     metrics = Metrics()
     trace = RequestTrace.of(None, metrics.face("client").noted)
     for _ in range(STEPS_MAX + 5):
@@ -120,11 +120,11 @@ async def test_every_step_is_counted_and_only_so_many_are_kept() -> None:
 
 
 @pytest.mark.parametrize("what", What)
-def test_every_step_reads_as_words(what: What) -> None:
+def test_every_kind_of_step_has_a_message(what: What) -> None:
     assert all(str(Step(what, source)) for source in ("store", "peer", "upstream"))
 
 
-def test_a_step_reads_as_words() -> None:
+def test_a_steps_message_depends_on_its_source() -> None:
     assert str(Step(What.STALE, "peer", "node-b")) == "node-b no longer has it"
     assert str(Step(What.ABSENT, "store")) == "not in the store"
     assert str(Step(What.LED, "peer")) == "this node led its zone"
@@ -133,20 +133,20 @@ def test_a_step_reads_as_words() -> None:
 
 @pytest.mark.parametrize("header", ["a b", "x" * 65, "ä", '"', "a,b"])
 async def test_an_id_that_is_not_short_and_plain_is_replaced(header: str) -> None:
-    source = Giving()
+    source = FakeSource()
     await fetch(source, Metrics(), path(), headers={ID_HEADER: header})
     assert source.seen[0].trace.id != header
     assert len(source.seen[0].trace.id) == 16
 
 
 async def test_an_id_that_came_with_the_request_is_kept() -> None:
-    source = Giving()
+    source = FakeSource()
     await fetch(source, Metrics(), path(), headers={ID_HEADER: "pull-7"})
     assert source.seen[0].trace.id == "pull-7"
 
 
-class Slow:
-    """Looks at the metrics while it is given."""
+class CheckingBody:
+    """A body that checks the upload gauge while it is being sent."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.metrics = metrics
@@ -159,8 +159,8 @@ class Slow:
         yield DATA
 
 
-class Uploading(Giving):
-    body: Slow
+class Uploading(FakeSource):
+    body: CheckingBody
 
     async def open(self, request: Request) -> Content:
         content = await super().open(request)
@@ -168,9 +168,9 @@ class Uploading(Giving):
         return content
 
 
-async def test_the_slots_that_are_taken_are_told_while_they_are() -> None:
+async def test_the_upload_gauge_counts_a_slot_only_while_it_is_in_use() -> None:
     metrics, source = Metrics(), Uploading()
-    source.body = Slow(metrics)
+    source.body = CheckingBody(metrics)
     slots = Middleware(
         UploadSlots,
         observer=metrics.face("peer"),
@@ -183,10 +183,10 @@ async def test_the_slots_that_are_taken_are_told_while_they_are() -> None:
     assert samples(metrics, "skvaller_uploads") == {}
 
 
-async def test_bytes_are_counted_while_one_large_object_moves(tmp_path: Path) -> None:
+async def test_bytes_are_counted_while_a_large_object_is_being_sent(tmp_path: Path) -> None:
     metrics, size = Metrics(), 64 * 1024 * 1024
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
-    (tmp_path / "blobs" / "sha256" / DIGEST.hex).write_bytes(bytes(size))  # whoever asks for it verifies it
+    (tmp_path / "blobs" / "sha256" / DIGEST.hex).write_bytes(bytes(size))  # the client verifies it, not the store
     source = OciLayout(tmp_path, sys.maxsize)
     app = create_registry(source, metrics.face("client"))
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:
@@ -211,7 +211,7 @@ async def test_a_prefetch_and_its_pull_in_ranges_count_once_and_the_next_pull_co
 
 async def test_the_doctors_test_pull_is_no_error() -> None:
     metrics = Metrics()
-    await fetch(Giving(failure=UnavailableError("down")), metrics, path(PROBE_REGISTRY), path())
+    await fetch(FakeSource(failure=UnavailableError("down")), metrics, path(PROBE_REGISTRY), path())
     assert metrics.totals().errors == 1
 
 
@@ -226,7 +226,7 @@ def test_the_states_of_many_registries_are_few_series_without_duplicates() -> No
 
 async def test_an_index_and_its_manifest_are_one_pull() -> None:
     metrics, manifest = Metrics(), path().replace("/blobs/", "/manifests/")
-    await fetch(Giving(media_type=OCI_INDEX), metrics, manifest)
-    await fetch(Giving(media_type=OCI_MANIFEST), metrics, manifest)
-    await fetch(Giving(), metrics, path())
+    await fetch(FakeSource(media_type=OCI_INDEX), metrics, manifest)
+    await fetch(FakeSource(media_type=OCI_MANIFEST), metrics, manifest)
+    await fetch(FakeSource(), metrics, path())
     assert metrics.client_pulls() == {"peer": 1}
