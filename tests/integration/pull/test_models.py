@@ -1,10 +1,9 @@
-"""Models as OCI artifacts: the commands of the guide to models, with a real oras and a real kit."""
+"""Models as OCI artifacts: the commands of the guide to models, with a real oras."""
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,11 @@ from tests.waiting import until
 
 PORT = 29996
 WEIGHTS = 20_000_000
+AS_MODELKIT = (
+    "--config Kitfile.json:application/vnd.kitops.modelkit.config.v1+json "
+    "model.safetensors:application/vnd.kitops.modelkit.model.v1.tar"
+)
+"""Arguments that make oras push with the media types of KitOps. Neither Debian nor conda-forge has its own client."""
 
 
 def pages_commands(program: str) -> list[str]:
@@ -30,8 +34,7 @@ async def typed(node: Node, directory: Path, *commands: str) -> None:
     home = directory.with_suffix(".home")
     home.mkdir(parents=True, exist_ok=True)
     directory.mkdir(exist_ok=True)
-    (home / "disable-update-notifications").touch()  # or a released kit looks for a newer one at each command
-    environment = {"PATH": f"{programs()}:{os.environ['PATH']}", "HOME": str(home), "KITOPS_HOME": str(home)}
+    environment = {"PATH": f"{programs()}:{os.environ['PATH']}", "HOME": str(home)}
     for command in commands:
         await node.run("sh", "-ec", f'cd "{directory}" && {command}', environment=environment)
 
@@ -50,17 +53,8 @@ def fetching(commands: list[str]) -> list[str]:
     return [command for command in commands if f" 127.0.0.1:{PORT}/" in command]
 
 
-@pytest.fixture(params=["oras", "kit"])
-def program(request: pytest.FixtureRequest) -> str:
-    """A client for models."""
-    name = str(request.param)
-    if name == "kit" and shutil.which(name) is None:
-        pytest.skip("put KitOps' kit on PATH, from its makers' releases: no package registry has it")
-    return name
-
-
 @pytest.mark.timeout(600)  # the first time oras is fetched or built
-async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_down(lab: Lab, program: str) -> None:
+async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_down(lab: Lab) -> None:
     require("docker-registry", root=True)
     registry = await lab.add_registry()
     nodes = await lab.add_machines(2)
@@ -72,7 +66,7 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
         await agents[-1].start()
     await all_met(agents)
 
-    commands = pages_commands(program)
+    commands = pages_commands("oras")
     weights = os.urandom(WEIGHTS)
     made = lab.directory / "made"
     made.mkdir()
@@ -96,17 +90,22 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
 
 
 @pytest.mark.timeout(600)
-async def test_machines_that_run_containers_share_a_model_that_containerd_fetched(lab: Lab, program: str) -> None:
+@pytest.mark.parametrize("form", ["file", "ModelKit"])
+async def test_machines_that_run_containers_share_a_model_that_containerd_fetched(lab: Lab, form: str) -> None:
     registry = await lab.add_registry("registry.corp")
     nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=("--registry-ports", f"{registry.name}={PORT}"))
-    commands = pages_commands(program)
+    commands = pages_commands("oras")
     (fetch,) = pages_commands("ctr")
     weights = os.urandom(WEIGHTS)
     made = lab.directory / "made"
     made.mkdir()
     (made / "model.safetensors").write_bytes(weights)
-    await typed(nodes[0], made, *publishing(registry, commands))
+    (push,) = publishing(registry, commands)
+    if form == "ModelKit":
+        (made / "Kitfile.json").write_text('{"manifestVersion": "1.0.0", "model": {"path": "model.safetensors"}}')
+        push = push.replace("model.safetensors", AS_MODELKIT)
+    await typed(nodes[0], made, push)
     for node in nodes:
         words = fetch.replace("ctr ", f"ctr --address {node.socket} ", 1).replace(
             "/etc/containerd/certs.d", str(node.certs_d)
@@ -118,7 +117,7 @@ async def test_machines_that_run_containers_share_a_model_that_containerd_fetche
 
 
 @pytest.mark.timeout(600)
-async def test_a_private_model_is_for_those_who_log_in_at_the_port(lab: Lab, program: str) -> None:
+async def test_a_private_model_is_for_those_who_log_in_at_the_port(lab: Lab) -> None:
     login = Login("reader", "open-sesame")
     registry = await lab.add_registry(login=login)
     (node,) = await lab.add_machines(1)
@@ -127,9 +126,9 @@ async def test_a_private_model_is_for_those_who_log_in_at_the_port(lab: Lab, pro
 
     def log_in(place: str) -> str:
         flags = f"--plain-http --username {login.username} --password-stdin"
-        return f"echo {login.password} | {program} login {flags} {place}"
+        return f"echo {login.password} | oras login {flags} {place}"
 
-    commands = pages_commands(program)
+    commands = pages_commands("oras")
     made, pulled = lab.directory / "made", node.directory / "pulled"
     made.mkdir()
     (made / "model.safetensors").write_bytes(b"weights")
