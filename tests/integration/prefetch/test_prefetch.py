@@ -191,17 +191,15 @@ async def test_a_pod_that_pulls_interrupts_prefetching_which_goes_on_later(lab: 
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     bulk = await registry.publish("lib/bulk:v1", [20_000_000 + number for number in range(3)])
-    small = [await registry.publish(f"lib/small:v{number}", [50_000]) for number in (1, 2)]
+    small = await registry.publish("lib/small:v1", [50_000])
     agent, file = await started(node, registry)
     await slow_down(node)
-    alone_s = await node.pull(small[0].name)
     registry.forget()
     write(file, prefetch_images=[bulk.name])
     await until(lambda: halfway(node), WITHIN_S)
-    beside_s = await node.pull(small[1].name)
-    assert not await has(node, bulk.name)
+    await node.pull(small.name)
+    assert len(bulk.layers().keys() & node.content()) < 2, "the pod waited for the prefetched layers"
     await arrived(node, bulk.name)
-    assert beside_s < alone_s + 3, "the layers that were on their way take 6 s"
     assert await agent.metric("skvaller_prefetch_pauses_total") >= 1
     assert registry.bytes_sent() < 1.4 * bulk.size(), "what was on its way was lost, and nothing more was fetched"
 

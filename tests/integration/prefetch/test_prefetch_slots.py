@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.integration.prefetch.progress import WITHIN_S, arrived, halfway, has, nothing_left, slow_down, started, write
+from tests.integration.prefetch.progress import WITHIN_S, arrived, halfway, nothing_left, slow_down, started, write
 from tests.lab.images import HERE, build
 from tests.waiting import until
 
@@ -33,9 +33,8 @@ async def test_one_layer_is_on_its_way_at_a_time_and_pods_that_prefetching_does_
     registry.forget()
     write(file, prefetch_images=[bulk.name])
     await until(lambda: halfway(node), WITHIN_S)
-    waited_s = await node.pull(small.name)
-    assert not await has(node, bulk.name)
-    assert waited_s < 6, "three layers at a time take 12 s"
+    await node.pull(small.name)
+    assert len(bulk.layers().keys() & node.content()) < 3, "the pod waited for containerd's three download slots"
     await arrived(node, bulk.name)
     await until(lambda: nothing_left(node), WITHIN_S)
     assert registry.blobs_at_once() == 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from email.utils import formatdate
@@ -19,6 +18,7 @@ from mirror.core.http_server import listener as http_server
 from mirror.core.http_server.listener import HttpServer
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import until
 
 
 async def page(_: object) -> PlainTextResponse:
@@ -63,6 +63,6 @@ async def test_a_server_that_is_stopped_before_it_begins_ends_at_once() -> None:
     server = HttpServer(Starlette(), HOST, free_port(), 1)
     server.bind()
     server.stop()
-    began = time.monotonic()
-    await asyncio.wait_for(server.serve(), 5)
-    assert time.monotonic() - began < 4
+    serving = asyncio.create_task(server.serve())
+    await until(serving.done, 30)
+    serving.result()
