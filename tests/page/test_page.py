@@ -226,6 +226,32 @@ async def _see_pieces(visit: Visit, names: list[str]) -> None:
     await visit.until(f"document.getElementById('herd').innerText.includes('in pieces from {names[1]}, {names[2]}')")
 
 
+async def _relative_cost(visit: Visit, action: str) -> float:
+    """Compare a JavaScript function with laying out a table of 3,000 rows. The two take turns, and medians count."""
+    return await visit.page.evaluate(
+        """() => {
+            const action = ACTION;
+            const layOutTable = () => {
+                const table = document.body.appendChild(document.createElement("table"));
+                table.innerHTML = "<tr><td>name<td>size<td>nodes".repeat(3000);
+                table.getBoundingClientRect();
+                table.remove();
+            };
+            const times = [[], []];
+            for (let turn = 0; turn < 8; turn += 1) {
+                [action, layOutTable].forEach((work, side) => {
+                    const began = performance.now();
+                    work(turn);
+                    document.body.getBoundingClientRect();
+                    times[side].push(performance.now() - began);
+                });
+            }
+            const [ours, baseline] = times.map((each) => each.sort((a, b) => a - b)[4]);
+            return ours / baseline;
+        }""".replace("ACTION", action)
+    )
+
+
 async def test_a_thousand_nodes_stay_usable(tmp_path: Path, screenshots: Path | None) -> None:
     async with thousand(tmp_path, MANY) as url, visiting(url) as visit:
         await visit.until("document.getElementById('zones').innerText.includes('of 334')")
@@ -235,17 +261,11 @@ async def test_a_thousand_nodes_stay_usable(tmp_path: Path, screenshots: Path | 
         await visit.until("document.getElementById('found').innerText.includes('nodes')")
         await visit.look(screenshots, "thousand-found")
         await visit.page.focus("#map")
-        took_ms = await visit.page.evaluate(
-            """() => {
-                const began = performance.now();
-                for (let turn = 0; turn < 20; turn += 1) {
-                    const key = new KeyboardEvent("keydown", { key: turn % 2 ? "ArrowDown" : "ArrowRight" });
-                    document.getElementById("map").dispatchEvent(key);
-                }
-                return (performance.now() - began) / 20;
-            }"""
-        )
-        assert took_ms < 100, "a step on the map is at once"
+        step = """(turn) => {
+            const key = new KeyboardEvent("keydown", { key: turn % 2 ? "ArrowDown" : "ArrowRight" });
+            document.getElementById("map").dispatchEvent(key);
+        }"""
+        assert await _relative_cost(visit, step) < 1, "a step on the map is slow"
         assert "node-" in await visit.text("#node-detail")
 
 
@@ -268,17 +288,12 @@ async def test_thousands_of_images_are_searched_sorted_and_browsed(tmp_path: Pat
 
         await visit.page.click("text=Next")
         assert "101 to 200" in await visit.text("#image-pages")
-        took_ms = await visit.page.evaluate(
-            """() => {
-                const [text, began] = [document.getElementById("image-text"), performance.now()];
-                for (const typed of ["t", "te", "team-07", "team-07 SERVICE-1"]) {
-                    text.value = typed;
-                    text.dispatchEvent(new Event("input"));
-                }
-                return (performance.now() - began) / 4;
-            }"""
-        )
-        assert took_ms < 300, "each letter is answered at once"
+        search = """(turn) => {
+            const text = document.getElementById("image-text");
+            text.value = ["t", "te", "team-07", "team-07 SERVICE-1"][turn % 4];
+            text.dispatchEvent(new Event("input"));
+        }"""
+        assert await _relative_cost(visit, search) < 1, "a search is slow"
         assert await visit.page.locator("#image-list tbody tr").count() == 25
         await visit.page.click("#image-list tbody button")
         await visit.until("/service-1.*On/s.test(document.getElementById('found').innerText)")
