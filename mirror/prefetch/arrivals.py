@@ -1,6 +1,7 @@
-"""How much of an image has come, as the agent sees it: what the node has, and what its client face gives now.
+"""Measures how much of an image has arrived: the blobs that this node has, plus those that the agent is sending now.
 
-A runtime tells nothing about a pull that goes on. If it pulls past the mirror, layers count only when they are whole.
+A runtime does not report the progress of a pull. If it bypasses the mirror, a layer is only counted once it is
+complete.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ if TYPE_CHECKING:
 
 
 class Arrived(NamedTuple):
-    """Bytes of an image's layers and configuration, compressed as they are."""
+    """The progress of an image, in bytes of its compressed layers and its configuration."""
 
     done: int
     total: int
 
 
 class Arrivals:
-    """Looks at one image at a time.
+    """Measures the progress of one image at a time.
 
-    `meaning` tells what a name was last known to mean, `holds` whether this node has an object, and `running` are the
-    answers that are being given.
+    `meaning` returns the last known digest of a name, `holds` whether this node has an object, and `running` the
+    responses that the agent is sending.
     """
 
     def __init__(
@@ -43,18 +44,18 @@ class Arrivals:
         self._holds = holds
         self._running = running
         self.objects: Collection[Digest] = ()
-        """The blobs of the image that was last looked at."""
+        """The blobs of the image that was measured last."""
 
     async def look(self, repository: Repository, reference: Reference) -> Arrived | None:
-        """How far an image is; None while its manifest has not come."""
+        """Return the progress of an image, or None if its manifest has not arrived yet."""
         self.objects = ()
         root = self._meaning(repository, reference)
         sizes = await image_objects(self._store, root) if root else None
         if sizes is None:
             return None
         self.objects = sizes.keys()
-        moving = {each.digest: each.bytes for each in self._running() if each.face == "client"}
+        sent = {each.digest: each.bytes for each in self._running() if each.face == "client"}
         done = sum(
-            size if self._holds(digest) else min(size, moving.get(str(digest), 0)) for digest, size in sizes.items()
+            size if self._holds(digest) else min(size, sent.get(str(digest), 0)) for digest, size in sizes.items()
         )
         return Arrived(done, sum(sizes.values()))

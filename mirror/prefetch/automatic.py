@@ -1,7 +1,7 @@
-"""What an agent fetches unasked: what a new node or a rollout will need, and images with too few copies.
+"""Creates prefetch jobs automatically: for a new node, for a rollout, and for images that have too few copies.
 
-The decisions are in `mirror.prefetch.new_node` and `mirror.prefetch.copies`. Here the cluster is looked at, and what is
-decided becomes a prefetch job. `mirror.prefetch.following` does the same for rollouts.
+`mirror.prefetch.new_node` and `mirror.prefetch.copies` make the decisions. This module passes them the state of the
+cluster and turns their results into jobs. `mirror.prefetch.following` does that for rollouts.
 """
 
 from __future__ import annotations
@@ -45,9 +45,8 @@ JOIN_IMAGES_MAX: Final = 100
 
 
 class Automatic:
-    """Adds prefetch jobs for as long as the agent runs. `guessed` counts the outcomes of following rollouts.
-
-    With `needs_images_in_use`, all nodes advertise the images of their containers even if prefetching is off.
+    """Adds prefetch jobs while the agent runs. `guessed` is called with the outcome of each rollout prediction. With
+    `needs_images_in_use`, all nodes advertise the images of their containers even if prefetching is off.
     """
 
     def __init__(
@@ -72,7 +71,7 @@ class Automatic:
         self._clock = clock
         self._needs_images_in_use = needs_images_in_use
         self._in_use: frozenset[Use] | None = None
-        self._told: frozenset[Use] | None = None
+        self._advertised: frozenset[Use] | None = None
         self._joined_at: float | None = None
         self._copies = Copies(node, uses)
         self._keeps_layers = True
@@ -90,13 +89,13 @@ class Automatic:
 
     @property
     def joined(self) -> bool:
-        """Whether this node has what a new one should have before it takes pods, or has waited long enough for it."""
+        """Whether the prefetching for a new node has finished or timed out, so that the node is ready for pods."""
         return self._joined_at is not None
 
     def used(self, uses: frozenset[Use]) -> None:
-        """These images are in use here now."""
+        """Record the images that this node's containers use now."""
         self._in_use = uses
-        self._tell()
+        self._advertise()
         self.following.used(uses)
 
     def is_needed(self, image: str) -> bool | None:
@@ -106,38 +105,38 @@ class Automatic:
     async def run(self) -> NoReturn:
         """Add jobs, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_telling())
+            tasks.create_task(self._keep_advertising())
             tasks.create_task(self.following.run())
             await self._join()
             while True:
                 await self._make_copies()
                 await asyncio.sleep(COPIES_S)
 
-    async def _keep_telling(self) -> NoReturn:
+    async def _keep_advertising(self) -> NoReturn:
         while True:
-            self._tell()
+            self._advertise()
             await asyncio.sleep(to_tick(LOOK_S))
 
-    def _tell(self) -> None:
-        """Say what this node does, and what it uses, if anybody wants to know.
+    def _advertise(self) -> None:
+        """Advertise this node's prefetching flags, and its images in use if any member needs them.
 
-        It is not much: an element of 60 to 150 bytes for each image, which a cluster keeps once. But most clusters have
-        no use for it.
+        Each image adds a key of only 60 to 150 bytes, which the index stores once. Most clusters do not need these
+        keys, though.
         """
         settings = self._settings()
-        words = []
+        flags = []
         prefetches = settings.prefetch_join_percent or settings.prefetch_copies or settings.prefetch_rollouts
         if prefetches or self._needs_images_in_use:
-            words.append(UseWord.WANTED)
+            flags.append(UseWord.WANTED)
         if settings.prefetch_copies and self._keeps_layers:
-            words.append(UseWord.COPIES)
-        if (words or self._uses.wanted) and (self._joined_at is None or self._clock() < self._joined_at + NEW_S):
-            words.append(UseWord.NEW)
-        self._uses.say(*words)
-        told = self._in_use if self._uses.wanted else None
-        if told is not self._told:
-            self._uses.tell(told)
-            self._told = told
+            flags.append(UseWord.COPIES)
+        if (flags or self._uses.wanted) and (self._joined_at is None or self._clock() < self._joined_at + NEW_S):
+            flags.append(UseWord.NEW)
+        self._uses.say(*flags)
+        in_use = self._in_use if self._uses.wanted else None
+        if in_use is not self._advertised:
+            self._uses.tell(in_use)
+            self._advertised = in_use
 
     async def _join(self) -> None:
         settings = self._settings()
@@ -190,10 +189,10 @@ class Automatic:
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
-            has_come = status.state in {State.PRESENT, State.DONE}
-            if status.image in names and has_come:
+            has_arrived = status.state in {State.PRESENT, State.DONE}
+            if status.image in names and has_arrived:
                 self._copies.leave(names.pop(status.image), now)
-            elif status.image not in names and not has_come:
+            elif status.image not in names and not has_arrived:
                 self._wishes.withdraw(Wish(status.image, Source.COPIES))
         for name in names:
             self._wishes.add(Wish(name, Source.COPIES))
@@ -206,10 +205,10 @@ class Automatic:
         return True
 
     async def _objects(self, images: Mapping[Digest, str]) -> dict[Digest, Collection[Digest]]:
-        """What a whole copy of each has."""
+        """Return, for each image, the objects that make up a complete copy."""
         return {digest: await self._layers.of(parse_image_name(name)[0], digest) for digest, name in images.items()}
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - neither gossip nor the wishes tell anybody when it changes
+    while not condition():  # noqa: ASYNC110 - neither gossip nor the job queue has an event to wait for
         await asyncio.sleep(LOOK_S)

@@ -1,7 +1,7 @@
-"""Has nodes of the cluster prefetch images, and follows them until all have ended or the time is over.
+"""Makes a set of nodes prefetch images, and tracks them until all have finished or the timeout expires.
 
-The agent that was asked to leads: it tells each node what it is to have, at most so many at a time, and asks how far
-they are. If it ends, nodes that were told go on. A node whose agent restarts meanwhile is told again.
+The agent that received the command leads. It sends the images to a limited number of nodes at a time, and polls their
+progress. If it stops, the nodes that already have the job continue. A node whose agent restarts gets the job again.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ if TYPE_CHECKING:
 
 TURN_S: Final = 1.0
 TURN_S_PER_NODE: Final = 0.005
-"""Nodes are asked once in a turn, which is longer where there are many: 5 s for 1,000."""
+"""Nodes are polled once per round. A round lasts `TURN_S`, or longer if there are many nodes: 5 s for 1,000."""
 ANSWER_S_MAX: Final = 3.0
 AT_ONCE_MAX: Final = 64
-"""Questions that wait for an answer."""
+"""The maximum number of requests that wait for a response."""
 RUNNING_MAX: Final = 8
 KEPT_MAX: Final = 8
-"""Rollouts that are remembered."""
+"""The number of cluster-wide prefetches that are remembered."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
 KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
 LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
 
 
 class Progress(Enum):
-    """How far a node is."""
+    """The state of one node in a cluster-wide prefetch."""
 
     WAITING = "waiting"
-    """It was not told yet."""
+    """The job has not been sent to the node yet."""
     WORKING = "working"
     DONE = "done"
     FAILED = "failed"
@@ -54,7 +54,7 @@ class Progress(Enum):
 
 @dataclass(slots=True)
 class Follower:
-    """A node that is to have the images."""
+    """A node that should prefetch the images, and its progress."""
 
     name: str
     zone: str
@@ -64,12 +64,12 @@ class Follower:
 
     @property
     def ended(self) -> bool:
-        """Whether nothing more is expected of it."""
+        """Whether the node has finished, failed or timed out."""
         return self.progress not in {Progress.WAITING, Progress.WORKING}
 
 
 class Rollout:
-    """Images for nodes: `at_once` nodes at a time, and `timeout_s` for all. `ask` is `gossip.Node.ask`."""
+    """One cluster-wide prefetch, on `at_once` nodes at a time and within `timeout_s`. `ask` is `gossip.Node.ask`."""
 
     def __init__(
         self,
@@ -102,23 +102,23 @@ class Rollout:
         return all(node.ended for node in self._nodes)
 
     async def run(self) -> None:
-        """Tell and follow the nodes."""
+        """Send the job to the nodes and poll them. Nodes that are not finished at the timeout are marked as late."""
         until = time.monotonic() + self._timeout_s
         while not self.ended and time.monotonic() < until:
             working = [node for node in self._nodes if node.progress is Progress.WORKING]
             waiting = [node for node in self._nodes if node.progress is Progress.WAITING]
             asked = working + waiting[: max(0, self._at_once - len(working))]
-            await asyncio.gather(*(self._follow(node) for node in asked))
+            await asyncio.gather(*(self._poll(node) for node in asked))
             if not self.ended:
-                turn_s = max(TURN_S, TURN_S_PER_NODE * len(asked))
-                await asyncio.sleep(max(0.0, min(turn_s, until - time.monotonic())))
+                round_s = max(TURN_S, TURN_S_PER_NODE * len(asked))
+                await asyncio.sleep(max(0.0, min(round_s, until - time.monotonic())))
         for node in self._nodes:
             if not node.ended:
-                node.reason = node.reason or _how_far(node)
+                node.reason = node.reason or _describe_progress(node)
                 node.progress = Progress.LATE
 
-    async def _follow(self, node: Follower) -> None:
-        """Tell a node what it does not know that it is to have, or ask how far it is."""
+    async def _poll(self, node: Follower) -> None:
+        """Send a node the images that it has not reported yet. If there are none, request its progress."""
         missing = [image for image in self._images if image not in node.reports]
         async with self._slots:
             try:
@@ -131,7 +131,7 @@ class Rollout:
             except ValueError:
                 node.progress, node.reason = Progress.FAILED, "its answer makes no sense"
                 return
-        # What a node that restarted does not know any more it is told in the next turn.
+        # A node that restarted has forgotten its jobs. The next round sends them again.
         node.reports = (node.reports if missing else {}) | reports
         if len(node.reports) < len(self._images):
             node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if missing else ""
@@ -146,25 +146,28 @@ class Rollout:
         node.reason = "; ".join(f"{each.image}: {each.reason}" if many else each.reason for each in failed or waits)
 
     def _checked(self, report: Report) -> Report:
-        """A pushed tag that a node had before may be any build. Agents of 0.2.0 do not pull it again."""
+        """Treat "already present" as a failure for a pushed tag.
+
+        The node may have any earlier build under that tag, and agents of 0.2.0 do not pull it again.
+        """
         if report.state is State.PRESENT and self._pushed(report.image):
             return replace(report, state=State.FAILED, reason=KEEPS_OLD_BUILD)
         return report
 
     def view(self) -> dict[str, Any]:
-        """All of it for people and programs."""
+        """Return the state of this prefetch and its nodes, for the JSON API."""
         return {
             "number": self.number,
             "images": self._images,
             "started_at": self._started_at,
             "timeout_s": self._timeout_s,
             "ended": self.ended,
-            "nodes": [_shown(node) for node in self._nodes],
+            "nodes": [_node_view(node) for node in self._nodes],
         }
 
 
 class Rollouts:
-    """Those that this agent leads or led."""
+    """The running and recent cluster-wide prefetches that this agent leads."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
@@ -172,7 +175,7 @@ class Rollouts:
         self._new: asyncio.Queue[Rollout] = asyncio.Queue()
 
     def start(self, rollout: Rollout) -> None:
-        """Begin one. Raises ValueError when too many are going on."""
+        """Start a prefetch. Raises ValueError if `RUNNING_MAX` are already running."""
         if sum(not each.ended for each in self._kept) >= RUNNING_MAX:
             raise ValueError(f"this agent leads {RUNNING_MAX} already: wait, or ask another one")
         rollout.number = next(self._numbers)
@@ -180,18 +183,18 @@ class Rollouts:
         self._new.put_nowait(rollout)
 
     async def run(self) -> None:
-        """Lead them, until cancelled."""
+        """Run each prefetch that is started, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 rollout = await self._new.get()
                 tasks.create_task(rollout.run())
 
     def view(self) -> list[dict[str, Any]]:
-        """The last ones, the newest first."""
+        """Return the views of the recent prefetches, newest first."""
         return [each.view() for each in reversed(self._kept)]
 
 
-def _how_far(node: Follower) -> str:
+def _describe_progress(node: Follower) -> str:
     done, total = _bytes(node)
     return f"{100 * done // total} % have come" if total else "it has not begun"
 
@@ -201,7 +204,7 @@ def _bytes(node: Follower) -> tuple[int, int]:
     return sum(each.bytes_done for each in reports), sum(each.bytes_total for each in reports)
 
 
-def _shown(node: Follower) -> dict[str, Any]:
+def _node_view(node: Follower) -> dict[str, Any]:
     done, total = _bytes(node)
     return {
         "name": node.name,

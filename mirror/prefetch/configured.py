@@ -1,4 +1,4 @@
-"""Keeps the wishes equal to the images that are configured, also while that changes."""
+"""Keeps a prefetch job for each image that the settings list, and follows changes to that list."""
 
 from __future__ import annotations
 
@@ -14,29 +14,30 @@ if TYPE_CHECKING:
     from mirror.prefetch.jobs import Wishes
 
 START_S: Final = 10.0
-"""How long an agent that starts waits: on plain machines the runtime is led to it only now, and would get all images
-from the registry until then."""
+"""The delay after the agent starts. On plain machines the runtime is only now being configured to use the mirror, and
+until then it would download all images from the registry.
+"""
 LOOK_S: Final = 2.0
-"""How soon a change counts."""
+"""How often the settings are checked for changes."""
 AGAIN_S: Final = 600.0
-"""How often images are looked for that were there: a kubelet may have deleted them."""
+"""How often the jobs are added again, because a kubelet may have deleted an image."""
 
 
 async def follow_configuration(wishes: Wishes, images: Callable[[], Sequence[str]]) -> NoReturn:
-    """Wish for the `images` of the settings, until cancelled."""
+    """Add and withdraw jobs so that they match `images()`, until cancelled."""
     await asyncio.sleep(START_S)
     known: tuple[str, ...] = ()
-    looked_at = float("-inf")
+    added_at = float("-inf")
     clock = asyncio.get_running_loop().time
     while True:
         now = tuple(images())
         for image in known:
             if image not in now:
                 wishes.withdraw(Wish(image, Source.CONFIGURED))
-        if now != known or (now and clock() >= looked_at + AGAIN_S):
+        if now != known or (now and clock() >= added_at + AGAIN_S):
             for image in now:
-                if image not in known or clock() >= looked_at + AGAIN_S:
+                if image not in known or clock() >= added_at + AGAIN_S:
                     wishes.add(Wish(image, Source.CONFIGURED))
-            looked_at = clock()
+            added_at = clock()
         known = now
         await asyncio.sleep(to_tick(LOOK_S))

@@ -1,10 +1,10 @@
-"""Puts an image's layers into containerd, one after the other, so that containerd's own pull finds them.
+"""Writes an image's layers into containerd one at a time, so that containerd's own pull finds them already there.
 
-That pull would fetch three at a time, and from containerd 2.1 on it takes them from the three downloads that the whole
-node may have (`max_concurrent_downloads`): pods would wait for it. What comes this way takes none.
+containerd's pull would fetch three layers at once. From containerd 2.1 on, these use up the node's three download slots
+(`max_concurrent_downloads`), so pods would have to wait. Layers that the agent writes use no slot.
 
-Layers can be unpacked meanwhile (`mirror.prefetch.layer_unpacking`). Objects are written under the names that
-containerd's pulls have for them, so each goes on where the other was cancelled.
+Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). Writes use the same references as
+containerd's pulls, so either side can resume a download that the other has cancelled.
 """
 
 from __future__ import annotations
@@ -37,17 +37,19 @@ if TYPE_CHECKING:
     Read = Callable[[int], AsyncGenerator[bytes]]
 
 HASH: Final = "sha256"
-"""containerd tells by this one what it has got. Objects named by another are left to its own pull."""
+"""containerd computes this hash of what is written. Objects with another algorithm are left to its own pull."""
 
 WHOLE: Final = frozenset(
     {"aufs", "blockfile", "btrfs", "devmapper", "erofs", "fuse-overlayfs", "native", "overlayfs", "zfs"}
 )
-"""Snapshotters that unpack whole layers. Others (stargz, nydus, SOCI) fetch little of a layer before it is read."""
+"""Snapshotters that unpack whole layers. The others (stargz, nydus, SOCI) fetch a layer lazily, as it is read."""
 
 WRITER_LOOK_S_MIN: Final = 0.0125
 WRITER_LOOK_S: Final = 0.2
-"""How often a job checks whether another writer of an object has finished. The pause doubles from the first to the
-second: that writer is often the job's own lock on the configuration, which goes in a moment while a pod waits."""
+"""How often a job checks whether another writer of an object has finished. The pause doubles from the first value to
+the second. It starts short because the other writer is often the job's own lock on the configuration, which is about to
+be released while a pod waits.
+"""
 
 _LAYER_TYPES: Final = (
     "application/vnd.oci.image.layer.",
@@ -83,15 +85,15 @@ async def put_layers(
     control: JobControl | None = None,
     unpacking: LayerUnpacking | None = None,
 ) -> StoredImage | None:
-    """Fetch what containerd lacks of an image. Without `unpacking`, objects that others write just then are skipped.
+    """Fetch the parts of an image that containerd lacks.
 
-    `snapshotters` are those that will unpack it, by default all that are installed. If one of them may do without whole
-    layers, nothing is fetched and the result is None.
+    Without `unpacking`, objects that another pull is writing are skipped. `snapshotters` are those that will unpack the
+    image, by default all installed ones. If one of them loads layers lazily, nothing is fetched and the result is None.
 
-    Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for a
-    manifest that makes no sense.
+    Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
+    invalid manifest.
     """
-    # Where containerd deletes layers that it has unpacked, it does not fetch them again for another image.
+    # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
     skipped = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not WHOLE.issuperset(snapshotters):
@@ -129,7 +131,10 @@ async def put_layers(
 
 
 class _Writer:
-    """Writes the objects of one repository into containerd. With `awaits_others`, each download ends with a commit."""
+    """Writes the objects of one repository into containerd.
+
+    With `awaits_others`, a download returns only when its blob is committed, even if another pull is writing it.
+    """
 
     def __init__(
         self,
@@ -148,7 +153,7 @@ class _Writer:
         self._control = control
         self._put_blob = self.put_all if awaits_others else self.put
         self._reading = asyncio.Lock()
-        self._open = asyncio.Semaphore(2)  # while containerd brings one to the disk, the next one comes
+        self._open = asyncio.Semaphore(2)  # the next blob downloads while containerd flushes the previous one
 
     async def download(self, role: str, blob: Described) -> None:
         """Fetch a blob from the agent. Blobs are read one at a time, in the order of the calls."""
@@ -160,10 +165,10 @@ class _Writer:
             async with aclosing(self._agent.read(blob.digest, start)) as chunks:
                 async for chunk in chunks:
                     yield chunk
-            await turn.aclose()
+            await read_lock.aclose()
 
-        async with AsyncExitStack() as turn:
-            await turn.enter_async_context(self._reading)
+        async with AsyncExitStack() as read_lock:
+            await read_lock.enter_async_context(self._reading)
             await self._put_blob(role, blob.digest, blob.size, read)
 
     async def put(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
@@ -174,7 +179,7 @@ class _Writer:
             await self._containerd.write(self._namespace, self._lease, new, read)
 
     async def put_all(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
-        """The same, but wait for such a pull, and take over if it stops."""
+        """Write an object. If a pull is writing it, wait for that pull, and take over if it stops."""
         if not size or digest.algorithm != HASH:
             raise ValueError(f"only containerd's own pull can fetch {digest}")
         await self.put(role, digest, size, read)
@@ -186,13 +191,15 @@ class _Writer:
 
 
 def _is_layer(entry: Described) -> bool:
-    """containerd downloads an entry of another media type among the layers, but does not unpack it."""
+    """Whether containerd unpacks this entry. It only downloads entries of `layers` that have another media type."""
     media_type = entry.descriptor.get("mediaType")
     return entry.role == "layer" and (media_type is None or str(media_type).startswith(_LAYER_TYPES))
 
 
 def chain_ids(config: bytes) -> list[str]:
-    """What containerd calls the unpacked layers of an image, each with those below it; none for what is no image.
+    """Return containerd's name for each unpacked layer, which also covers the layers below it.
+
+    The list is empty if `config` is not an image configuration.
 
     Source: OCI image-spec 1.1, config.md, "Layer ChainID".
     """
@@ -215,6 +222,6 @@ async def _from(data: bytes, start: int) -> AsyncGenerator[bytes]:
 
 
 async def _never(_start: int) -> AsyncGenerator[bytes]:
-    """No bytes, until it is cancelled."""
+    """Block until cancelled, without yielding any bytes. This keeps a write open, and so holds its lock."""
     await asyncio.Event().wait()
     yield b""

@@ -1,12 +1,12 @@
-"""When this node is to fetch an image so that enough nodes have it.
+"""Decides whether this node should fetch an image so that the cluster has enough copies of it.
 
-Each node decides alone, by what all know. Of those that can take a copy the ones come first whose zone has the fewest,
-and among them those that the rendezvous hash puts first (`mirror.p2p.cluster.rendezvous`). As many as are lacking fetch
-it. When that does not help for `TURN_S`, so many more do: the first ones may have a full disk.
+Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
+has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
+nodes fetch the image. They may have full disks, so N more join in after each `TURN_S` without progress.
 
-Nothing is ever deleted. Two halves of a cluster that do not hear each other both make copies; that does no harm.
+Nothing is ever deleted. During a partition both sides make copies, which is harmless.
 
-Pure: time is an argument, and the cluster is asked for what this node has in memory.
+This module does no I/O: time is an argument, and the index is in memory.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.images_in_use import ClusterUses
 
 MANY: Final = 64
-"""An image of which so many nodes have each part has enough copies."""
+"""If each object of an image has this many holders, they are not compared to find the complete copies."""
 PATIENCE_S: Final = 120.0
-"""How long an image has too few copies before anybody does something: a node that restarts comes back."""
+"""How long a shortage must last before a node acts on it. A node that only restarts is back by then."""
 TURN_S: Final = 900.0
-"""How long those whose turn it is may take before others join in. Less makes more copies than are wanted."""
+"""How long the chosen nodes have before more nodes join in. A smaller value risks surplus copies."""
 TURNS_MAX: Final = 8
-"""Then nobody joins in any more: what so many cannot have is private, or gone."""
+"""No more nodes join in after this many rounds: an image that all of them failed to fetch is private or gone."""
 AGAIN_S: Final = 12 * 3600.0
-"""What the kubelet deleted here is not fetched again for so long: others do."""
+"""How long this node does not fetch an image again after its kubelet deleted it. Other nodes make the copy instead."""
 
 
 class Copies:
-    """The copies that this node is to make."""
+    """Chooses the images of which this node should make a copy."""
 
     def __init__(self, node: Node, uses: ClusterUses) -> None:
         self._node = node
@@ -49,45 +49,47 @@ class Copies:
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
         self.needed: set[Digest] = set()
-        """The images on this node of which the others have too few copies, as of the last look."""
+        """The images on this node that have too few copies on other nodes, as of the last `look`."""
 
     def look(
         self, images: Mapping[Digest, Collection[Digest]], copies: int, now: float
     ) -> Generator[Digest | None, None, None]:
-        """Gives those to fetch now, of the images in use; with each comes all that a whole copy of it has.
+        """Yield the images to fetch now. `images` maps each image in use to the objects of a complete copy.
 
-        For each of the others None comes, so that the caller can do something else in between: one that many nodes have
-        may take a millisecond.
+        Yields None for every other image, so that the caller can let other tasks run: checking an image that has many
+        holders can take a millisecond.
         """
-        self._note_deleted(images, now)
+        self._record_deletions(images, now)
         self._shortages.keep({content_key(image) for image in images})
         members = (self._node.me, *self._uses.who(UseWord.COPIES))
-        takers = [Place(each.name, each.zone) for each in members if self._is_alike(each)]
+        candidates = [Place(each.name, each.zone) for each in members if self._has_same_platform(each)]
         self.needed = set()
         for image, objects in images.items():
             if image in self._here and self._is_short(self._holders(objects, max(MANY, 2 * copies)), copies):
                 self.needed.add(image)
             here = not objects or image in self._here or now < self._not_before.get(image, now)
-            yield image if not here and self._is_turn(image, objects, copies, takers, now) else None
+            yield image if not here and self._is_turn(image, objects, copies, candidates, now) else None
 
     def _is_turn(
-        self, image: Digest, objects: Collection[Digest], copies: int, takers: Collection[Place], now: float
+        self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[Place], now: float
     ) -> bool:
         holders = self._holders(objects, max(MANY, 2 * copies))
-        others = [each for each in takers if each.name not in holders] if self._is_short(holders, copies) else []
+        others = [each for each in candidates if each.name not in holders] if self._is_short(holders, copies) else []
         spread = Spread(content_key(image), copies, list(holders.values()), others)
         return self._shortages.is_turn(self._node.me.name, spread, now)
 
     def keeps_layers(self, pulled: Mapping[Digest, Collection[Digest]]) -> bool:
-        """Whether the runtime keeps the layers of most that it pulled. Otherwise this node can take no copy."""
+        """Whether the runtime kept the layers of at least half of the `pulled` images. If not, it cannot store
+        copies.
+        """
         whole = [self._has(objects) for objects in pulled.values()]
         return 2 * sum(whole) >= len(whole)
 
     def leave(self, image: Digest, now: float) -> None:
-        """It was fetched, and is gone or not whole: do not fetch it again soon."""
+        """Do not fetch an image again for `AGAIN_S`, because it was deleted or is incomplete after it was fetched."""
         self._not_before[image] = now + AGAIN_S
 
-    def _note_deleted(self, images: Mapping[Digest, Collection[Digest]], now: float) -> None:
+    def _record_deletions(self, images: Mapping[Digest, Collection[Digest]], now: float) -> None:
         here = {image for image, objects in images.items() if objects and self._has([image, *objects])}
         self._not_before = {image: at for image, at in self._not_before.items() if at > now}
         for image in self._here - here:
@@ -102,7 +104,10 @@ class Copies:
         return len(holders) < copies or (copies > 1 and len({each.zone for each in holders.values()}) == 1)
 
     def _holders(self, objects: Collection[Digest], many: int) -> dict[str, Place]:
-        """The members that have all of these. If so many have each of them, the holders of one stand for all."""
+        """Return the other members that hold all `objects`.
+
+        If every object has at least `many` holders, this returns the holders of one object as an approximation.
+        """
         some = {each: self._node.holders(content_key(each), many) for each in objects}
         rarest = min(objects, key=lambda each: len(some[each]))
         found = {each.name: Place(each.name, each.zone) for each in self._all_holders(rarest)}
@@ -115,13 +120,13 @@ class Copies:
         holders = self._node.holders(content_key(digest), MEMBERS_MAX)
         return [each for each in holders if JOBS not in each.attributes]  # a job agent's store goes with its pod
 
-    def _is_alike(self, member: Member) -> bool:
+    def _has_same_platform(self, member: Member) -> bool:
         return member.attributes.get(PLATFORM) == self._node.me.attributes.get(PLATFORM)
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Where an image is: so many copies are `wanted`, the `holders` have a whole one, the `others` can take one."""
+    """The distribution of one image: `wanted` copies, `holders` that have a complete one, `others` that could."""
 
     image: bytes
     wanted: int
@@ -129,14 +134,14 @@ class Spread:
     others: Collection[Place]
 
     def lacking(self) -> int:
-        """How many copies are lacking; one, if all are in one zone and another zone could have one."""
+        """Return the number of missing copies. It is one if there are enough, but they could span a second zone."""
         if len(self.holders) < self.wanted:
             return self.wanted - len(self.holders)
         zones = {each.zone for each in self.holders}
         return int(self.wanted > 1 and len(zones) == 1 and any(each.zone not in zones for each in self.others))
 
     def in_turn(self) -> list[str]:
-        """The others, in the order in which they should take a copy."""
+        """Return the names of `others`, in the order in which they should make a copy."""
         zones = {each.name: each.zone for each in self.others}
         copies = Counter(each.zone for each in self.holders)
         ranks: dict[str, int] = {}
@@ -147,13 +152,13 @@ class Spread:
 
 
 class Shortages:
-    """Remembers since when which image has too few copies."""
+    """Tracks how long each image has had too few copies."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, _Shortage] = {}
 
     def is_turn(self, me: str, spread: Spread, now: float) -> bool:
-        """Whether node `me`, one of the others, is to fetch the image now."""
+        """Whether node `me`, which is one of `spread.others`, should fetch the image now."""
         lacking, copies = spread.lacking(), len(spread.holders)
         if not lacking:
             self._known.pop(spread.image, None)
@@ -167,7 +172,7 @@ class Shortages:
         return me in spread.in_turn()[: lacking * turns]
 
     def keep(self, images: Collection[bytes]) -> None:
-        """Forget all others: nobody uses them any more."""
+        """Forget every image except `images`, the ones that are still in use."""
         self._known = {image: known for image, known in self._known.items() if image in images}
 
 
@@ -176,4 +181,4 @@ class _Shortage:
     acts_at: float
     copies: int
     changed: float
-    """When the number of copies was another one."""
+    """When the number of copies last changed."""

@@ -36,7 +36,7 @@ log = logging.getLogger("mirror.prefetch")
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A user name and a password. Neither appears in a representation."""
+    """A user name and a password. Neither appears in `repr`."""
 
     username: str = field(repr=False)
     password: str = field(repr=False)

@@ -1,14 +1,14 @@
-"""Recognizes a rollout on the node where a container changes its image. The agent knows nothing of workloads.
+"""Detects a rollout from the image changes on this node. The agent knows nothing about Kubernetes workloads.
 
-| sign | when | update |
+| signal | when | update |
 |---|---|---|
-| the runtime pulls an image that no node uses, and an older version of it is in use | the first pull begins | a guess |
+| the runtime pulls an image that no node uses, and an older version is in use | the first pull begins | unconfirmed |
 | an image has come into use here, and another version of it has gone out of use | each node's pod runs | confirmed |
 
-Two images are *versions* of each other if they have the same repository and the same kind of tag. Versions that run
-side by side give neither sign: each is in use already, and none replaces another.
+Two images are *versions* of each other if they have the same repository and the same kind of tag (`kind_of`). Versions
+that run side by side cause neither signal: each is already in use, and none replaces another.
 
-Pure: time is an argument, and so is what the cluster knows.
+This module does no I/O: the time and the state of the cluster are arguments.
 """
 
 from __future__ import annotations
@@ -26,37 +26,40 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.keys import Use
 
 REPLACED_S: Final = 600.0
-"""The longest time between one image going and the other coming. It includes the pull."""
+"""The maximum time between one image going out of use and its replacement coming into use, including the pull."""
 
 _HASH: Final = re.compile(r"(?<![a-z0-9])g?(?=[0-9]*[a-f])[0-9a-f]{7,}(?![a-z0-9])")
 _NUMBERS: Final = re.compile(r"[0-9]+(\.[0-9]+)*")
 
 
 class Detector:
-    """Is told what the containers of this node use, and what its runtime pulls."""
+    """Derives updates from the images that this node's containers use and that its runtime pulls."""
 
     def __init__(self) -> None:
         self._in_use: frozenset[Use] | None = None
-        self._came: dict[Use, float] = {}
-        self._went: dict[Use, float] = {}
+        self._started: dict[Use, float] = {}
+        self._stopped: dict[Use, float] = {}
 
     def used(self, uses: frozenset[Use], now: float) -> list[Update]:
-        """These images are in use here now. Returns the updates that this confirms."""
+        """Record the images that are in use here now. Returns the updates that the change confirms."""
         before, self._in_use = uses if self._in_use is None else self._in_use, uses
-        self._came = _recent(self._came, now) | dict.fromkeys(sorted(uses - before), now)
-        self._went = _recent(self._went, now) | dict.fromkeys(sorted(before - uses), now)
+        self._started = _recent(self._started, now) | dict.fromkeys(sorted(uses - before), now)
+        self._stopped = _recent(self._stopped, now) | dict.fromkeys(sorted(before - uses), now)
         updates = []
-        for new in [each for each in self._came if each in uses]:
-            replaced = [old for old in self._went if old not in uses and _are_versions(old, new)]
+        for new in [each for each in self._started if each in uses]:
+            replaced = [old for old in self._stopped if old not in uses and _are_versions(old, new)]
             if replaced:
                 old = max(reversed(replaced), key=lambda old: _closeness(old, new))
-                del self._came[new], self._went[old]
+                del self._started[new], self._stopped[old]
                 updates.append(Update(old.digest, new, confirmed=True))
         return updates
 
     def pulls(self, new: Use, elsewhere: Mapping[Use, int], now: float) -> Update | None:
-        """The runtime begins to pull an image. `elsewhere` counts the other nodes that use each of its repository."""
-        own = {*(self._in_use or ()), *_recent(self._went, now)}
+        """Return the unconfirmed update that a pull of `new` suggests, if any.
+
+        `elsewhere` has the number of other nodes that use each image of the same repository.
+        """
+        own = {*(self._in_use or ()), *_recent(self._stopped, now)}
         known = sorted({*own, *elsewhere})
         older = [old for old in known if _are_versions(old, new) and _may_be_older(old, new)]
         if not older or any(each.digest == new.digest for each in known):
@@ -66,7 +69,7 @@ class Detector:
 
 
 def kind_of(image: str) -> str:
-    """An image's name without what changes from version to version: `app:1.27-alpine` gives `app:#-alpine`."""
+    """Return an image's name with its version replaced: `app:1.27-alpine` becomes `app:#-alpine`."""
     repository, reference = parse_image_name(image)
     if isinstance(reference, Digest):
         return f"{repository}@"
@@ -78,13 +81,13 @@ def _are_versions(one: Use, other: Use) -> bool:
 
 
 def _may_be_older(old: Use, new: Use) -> bool:
-    """Commit hashes and digests have no order."""
+    """Whether `old` can be an earlier version than `new`. Commit hashes and digests have no order, so they can."""
     before, after = _version(old), _version(new)
     return not before or not after or before[: len(after)] <= after
 
 
 def _closeness(old: Use, new: Use) -> tuple[bool, int]:
-    """16.2 follows 16.1 rather than 15.4, and a tag that has moved follows itself."""
+    """Rank `old` as the predecessor of `new`. The same tag ranks highest, and for 16.2, 16.1 ranks above 15.4."""
     same = takewhile(lambda pair: pair[0] == pair[1], zip(_version(old), _version(new), strict=False))
     return old.image == new.image, len(list(same))
 

@@ -1,4 +1,4 @@
-"""Whether the disk has room for another image: prefetching stays well below where a kubelet begins to delete images."""
+"""Computes how full a disk is, so that prefetching can stop well before a kubelet starts to delete images."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ if TYPE_CHECKING:
 
 
 def percent_used(directory: Path | Disk, more_bytes: int = 0, more_inodes: int = 0) -> float:
-    """The share of a disk's bytes or inodes that is in use, whichever is larger, or would be with so many more.
+    """Return the percentage of a disk's bytes or inodes in use, whichever is higher, after adding the given amounts.
 
-    Blocks for a directory, and raises `OSError`.
+    If `directory` is a path, this blocks and can raise `OSError`.
     """
     disk = directory if isinstance(directory, Disk) else Disk.of(directory)
     amounts = (disk.free.bytes - more_bytes, disk.total.bytes), (disk.free.inodes - more_inodes, disk.total.inodes)

@@ -1,4 +1,4 @@
-"""Prefetching on a Docker host: Docker pulls the image, with either of its stores, and reports the images in use."""
+"""Prefetches images on a Docker host, with either of Docker's image stores, and reports the images in use there."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class DockerPuller:
     """A `Puller` that uses the engine at `socket`. `runtime_pulls` is called before Docker is told to pull."""
 
     disk_factor = 3.0
-    """The compressed layer stays beside the unpacked one: in containerd, or in the agent's own store."""
+    """The compressed layer is kept as well as the unpacked one: in containerd, or in the agent's own store."""
 
     def __init__(self, socket: Path, runtime_pulls: Callable[[], None]) -> None:
         self._socket = socket
@@ -46,13 +46,13 @@ class DockerPuller:
         return (await self._docker.engine()).root
 
     async def has(self, image: str) -> bool:
-        """Whether `docker run` finds it."""
+        """Whether `docker run` would find the image locally."""
         if _is_stopped(self._socket):
             raise UnavailableError("Docker is not running")
         return await self._docker.repo_digests(image) is not None
 
     async def pull(self, image: str, login: Login | None) -> None:
-        """Do `docker pull`."""
+        """Pull an image as `docker pull` does."""
         registry = parse_image_name(image)[0].registry
         auth = {"username": login.username, "password": login.password, "serveraddress": registry} if login else None
         self._runtime_pulls()
@@ -62,11 +62,14 @@ class DockerPuller:
             raise PullFailedError(reason(str(error), has_login=login is not None)) from error
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
-        """Nothing: Docker cleans up after a cancelled pull."""
+        """Do nothing: Docker itself cleans up after a cancelled pull."""
 
 
 def reason(text: str, *, has_login: bool) -> str:
-    """Why a pull failed. Docker advises `docker login`, whose credentials stay with the user's `docker` command."""
+    """Turn Docker's error text into a message for the user.
+
+    Docker's advice to run `docker login` is replaced, because only the user's `docker` command gets those credentials.
+    """
     if not _REFUSED.search(text):
         return f"Docker says: {without_credentials(text)[:REASON_CHARACTERS_MAX]}"
     if has_login:
@@ -92,7 +95,7 @@ async def watch_containers(socket: Path, used: Callable[[frozenset[Use]], None])
 
 
 def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
-    """The image that a container was started with; None if it did not come from that name's repository."""
+    """Return the image that a container was started with, or None if it has no digest in the repository of `name`."""
     with suppress(InvalidReferenceError):
         repository, _ = parse_image_name(name)
         for each in repo_digests:
@@ -103,5 +106,5 @@ def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
 
 
 def _is_stopped(socket: Path) -> bool:
-    """Whether the machine's Docker is stopped. It must stay so, and systemd would start it for a connection."""
+    """Whether the machine's Docker is stopped. The agent must not connect then, because systemd would start it."""
     return socket == SOCKET and dockerd_arguments() is None

@@ -1,7 +1,7 @@
 """Follows rollouts: when other nodes move to a new image, this node stages it before its own pod is replaced.
 
-The decisions are in `mirror.prefetch.detection` and `mirror.prefetch.predictions`. Here they meet the cluster, the
-settings and the worker's queue.
+`mirror.prefetch.detection` and `mirror.prefetch.predictions` make the decisions. This module connects them to the
+cluster, the settings and the job queue.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ if TYPE_CHECKING:
     from mirror.prefetch.update_checks import Vetting
 
 LOOK_S: Final = 0.5
-"""How soon an announced update is noticed."""
+"""How often the updates that other nodes announce are read."""
 SWITCHED_OFF_S: Final = 2.0
 HOLDER_S_MAX: Final = 60.0
-"""How long a request waits for an object that no node has or downloads."""
+"""How long a request waits for an object that no node has or is downloading."""
 HOLDER_LOOK_S: Final = 0.05
 ASK_S_MIN: Final = 0.1
 ASK_S_MAX: Final = 10.0
-"""The pause between two questions about a blob's leader doubles up to this, because all followers ask the same node."""
+"""The pause between two queries for a blob's leader doubles up to this, because all followers query the same node."""
 
 log = logging.getLogger("mirror.prefetch")
 
 
 class Following:
-    """Announces the updates that this node sees, and adds a prefetch job for each that it follows.
+    """Announces the updates that this node detects, and adds a prefetch job for each update that it follows.
 
-    `repositories` are the patterns of `prefetch_rollouts`. `check_rules` raises `NotFoundError` for an image that must
-    not be fetched. `count` is told of each guess whether it was a `hit`, `late` or a `miss`. With `vetting`, only
-    the updates that pass it are announced.
+    `repositories` returns the patterns of `prefetch_rollouts`. `check_rules` raises `NotFoundError` for an image that
+    must not be fetched. `count` is called with the outcome of each prediction: `hit`, `late` or `miss`. With `vetting`,
+    only the updates that pass its checks are announced.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class Following:
         self._vetting = vetting
         self._updates = ClusterUpdates(node)
         self._detector = Detector()
-        self._guesses = Guesses()
-        self._states: dict[str, State] = {}  # of the open guesses; the queue forgets jobs that ended long ago
+        self._predictions = Guesses()
+        self._states: dict[str, State] = {}  # of open predictions; the queue forgets jobs that ended long ago
 
     async def run(self) -> NoReturn:
-        """Follow until cancelled."""
+        """Follow rollouts until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             if self._vetting:
                 tasks.create_task(self._vetting.run(self._announce))
@@ -92,21 +92,21 @@ class Following:
                 await asyncio.sleep(to_tick(LOOK_S if self._repositories() else SWITCHED_OFF_S))
 
     def look(self) -> None:
-        """Act on what other nodes announce now."""
+        """Expire old announcements and predictions, and act on the updates that other nodes announce now."""
         now = self._clock()
         self._updates.withdraw_old(now)
         for image in self._states:
-            self._note_state(image)
-        self._apply(self._guesses.tick(now))
+            self._record_state(image)
+        self._apply(self._predictions.tick(now))
         for update in self._updates.heard():
             if self._covers(update.new):
-                self._apply(self._guesses.heard(update, now))
+                self._apply(self._predictions.heard(update, now))
                 if self._vetting:
                     self._vetting.accept(update.new)
 
     def used(self, uses: frozenset[Use]) -> None:
-        """These images are in use here now."""
-        self._apply(self._guesses.used(uses))
+        """Record the images that are in use here now, and announce the updates that this confirms."""
+        self._apply(self._predictions.used(uses))
         for update in self._detector.used(uses, self._clock()):
             if self._covers(update.new):
                 self._propose(update)
@@ -114,11 +114,11 @@ class Following:
     def pulls(
         self, repository: Repository, reference: Reference, digest: Digest, authorization: str | None = None
     ) -> None:
-        """The runtime begins to pull an image for a pod, with this Authorization header."""
+        """Record that the runtime has started to pull an image for a pod, with this Authorization header."""
         new = Use(f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}", digest)
         if not self._covers(new):
             return
-        self._apply(self._guesses.pulls(digest, self._clock()))
+        self._apply(self._predictions.pulls(digest, self._clock()))
         if self._node.holds(content_key(digest)):
             return
         if update := self._detector.pulls(new, self._uses.count_users(repository), self._clock()):
@@ -126,19 +126,20 @@ class Following:
 
     def is_needed(self, image: str) -> bool | None:
         """Whether a staged image is still expected (True) or was a miss (False). None if neither."""
-        guess = self._guesses.latest(image)
-        return None if guess is None or guess.outcome is Outcome.HIT else guess.outcome is Outcome.OPEN
+        prediction = self._predictions.latest(image)
+        return None if prediction is None or prediction.outcome is Outcome.HIT else prediction.outcome is Outcome.OPEN
 
     async def await_holder(self, request: Request, leaders: Leaders | None = None) -> None:
         """Wait until some node can serve an object, if the first node of a rollout may still be downloading it.
 
-        This node has no credentials. If it asked too early, it could be chosen to fetch the object from the registry
-        for all nodes, and the first pod would wait for it to be refused. With `leaders`, a blob in flight counts too.
+        This node has no credentials. If it requested the object too early, it could be chosen to fetch it from the
+        registry for all nodes, and the first pod would wait until the registry refuses. With `leaders`, the wait also
+        ends when another node can serve the blob while downloading it.
         """
         key, repository = content_key(request.digest), request.repository
         ask_at, pause_s, until = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
         while not (self._node.holds(key) or self._node.holders(key, 1)):
-            if self._clock() >= until or not self._guesses.may_be_arriving(repository, self._clock()):
+            if self._clock() >= until or not self._predictions.may_be_arriving(repository, self._clock()):
                 return
             if leaders and request.kind is Kind.BLOB and self._clock() >= ask_at:
                 download = await leaders.download(repository.registry, request.digest)
@@ -169,21 +170,21 @@ class Following:
         log.debug("announcing that %s replaces %s", update.new.image, update.old)
         self._updates.announce(update, self._clock())
 
-    def _apply(self, guesses: Iterable[Guess]) -> None:
-        for guess in guesses:
-            wish = Wish(guess.image, Source.ROLLOUT)
-            if guess.outcome is Outcome.OPEN:
-                log.info("a rollout of %s has begun: fetching %s", guess.repository, guess.digest)
-                self._states[guess.image] = State.WAITING if self._wishes.add(wish) else State.FAILED
+    def _apply(self, predictions: Iterable[Guess]) -> None:
+        for prediction in predictions:
+            wish = Wish(prediction.image, Source.ROLLOUT)
+            if prediction.outcome is Outcome.OPEN:
+                log.info("a rollout of %s has begun: fetching %s", prediction.repository, prediction.digest)
+                self._states[prediction.image] = State.WAITING if self._wishes.add(wish) else State.FAILED
                 continue
-            self._note_state(guess.image)
-            state = self._states.pop(guess.image)
+            self._record_state(prediction.image)
+            state = self._states.pop(prediction.image)
             self._wishes.withdraw(wish)
             if state is State.DONE:
-                self._count(guess.outcome.value)
-            elif state is not State.PRESENT and guess.outcome is Outcome.HIT:
+                self._count(prediction.outcome.value)
+            elif state is not State.PRESENT and prediction.outcome is Outcome.HIT:
                 self._count("late")
 
-    def _note_state(self, image: str) -> None:
+    def _record_state(self, image: str) -> None:
         if status := self._wishes.get(image):
             self._states[image] = status.state

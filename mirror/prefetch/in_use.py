@@ -1,10 +1,10 @@
-"""Which images the containers of this node use, by what containerd's CRI plugin says, and which of them were here.
+"""Watches which images this node's containers use, through containerd's CRI plugin.
 
-Running and ended containers count, as for the kubelet, which deletes no image of either. A container names its image by
-the ID; a record of containerd leads from there to the digest of the root, which is the same for all architectures.
+Both running and exited containers are included, because the kubelet deletes the image of neither. A container refers to
+its image by ID. containerd's image record maps that ID to the root digest, which is the same on all architectures.
 
-The kubelet makes a pod first and then pulls what is missing. So an image that is younger than its container's pod was
-waited for, and an older one was there.
+The module also reports whether a new container had to wait for its image. The kubelet creates the pod first and then
+pulls what is missing, so the container waited if its image is newer than its pod.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Unpacker
 
 NAMESPACE: Final = "k8s.io"
-"""Where the CRI plugin has everything."""
+"""The containerd namespace that the CRI plugin uses."""
 LOOK_S_MIN: Final = 10.0
-"""The least time between two looks, however often containers come and go."""
+"""The minimum time between two listings of the containers, however often they change."""
 LOOK_S_MAX: Final = 300.0
-"""How long an event that was missed is missed."""
+"""The maximum time between two listings, which corrects for missed events."""
 SETTLE_S: Final = 0.5
-"""A container is listed a moment after the event that tells of it."""
+"""The delay after an event, because a new container appears in the list a moment after its event."""
 RETRY_S_MIN: Final = 2.0
 RETRY_S_MAX: Final = 300.0
 
 
 class ImagesInUse:
-    """Looks when containers come and go. `used` is told all images in use each time.
+    """Lists the containers whenever they change, and calls `used` with all images in use.
 
-    `started` is told of each new container whether its image was here before its pod. In another `namespace` than that
-    of pods, containerd's own records of containers count.
+    `started` is called for each new container, with True if its image was on the node before its pod. In a `namespace`
+    other than `k8s.io`, containerd's own container records are read instead of the CRI's, and `started` is not called.
     """
 
     def __init__(
@@ -66,38 +66,38 @@ class ImagesInUse:
         self._pause_s = RETRY_S_MIN
 
     async def run(self) -> NoReturn:
-        """Look until cancelled. A containerd that is away is waited for; the store's watch tells of it."""
+        """Watch until cancelled. If containerd is down, retry silently: the store already reports that."""
         while True:
-            with suppress(UnavailableError, ImportError, OSError):  # no file descriptor is left to load it with, say
+            with suppress(UnavailableError, ImportError, OSError):  # an import fails if no file descriptor is left
                 async with connect(self._socket) as containerd:
                     if self._namespace == NAMESPACE:
                         client = await in_thread_or_here(import_module, "mirror.stores.containerd.cri")
                         async with client.connect(self._socket) as runtime:
-                            await self._watch(containerd, partial(self._look, containerd, runtime))
+                            await self._watch(containerd, partial(self._list_containers, containerd, runtime))
                     else:
                         client = await in_thread_or_here(import_module, "mirror.stores.containerd.unpacking")
                         async with client.connect(self._socket, self._namespace) as records:
-                            await self._watch(containerd, partial(self._look_at_records, containerd, records))
+                            await self._watch(containerd, partial(self._list_records, containerd, records))
             await asyncio.sleep(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)  # one without the CRI plugin never answers
+            self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)  # containerd may have no CRI plugin at all
 
-    async def _watch(self, containerd: Containerd, look: Callable[[], Awaitable[None]]) -> None:
+    async def _watch(self, containerd: Containerd, refresh: Callable[[], Awaitable[None]]) -> None:
         changed = asyncio.Event()
-        events = asyncio.create_task(_note_events(containerd, self._namespace, changed))
+        events = asyncio.create_task(_signal_events(containerd, self._namespace, changed))
         events.add_done_callback(lambda _: changed.set())
         try:
             while not events.done():
-                await look()
+                await refresh()
                 await asyncio.sleep(LOOK_S_MIN)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(changed.wait(), LOOK_S_MAX)
-                    changed.clear()  # before the pause: an event during it is too recent for this look
+                    changed.clear()  # before the pause, because an event during it needs another listing
                     await asyncio.sleep(SETTLE_S)
         finally:
             events.cancel()
             await asyncio.gather(events, return_exceptions=True)
 
-    async def _look(self, containerd: Containerd, runtime: Cri) -> None:
+    async def _list_containers(self, containerd: Containerd, runtime: Cri) -> None:
         containers = await runtime.containers()
         self._pause_s = RETRY_S_MIN
         new = [each for each in containers if self._seen is not None and each.id not in self._seen]
@@ -107,8 +107,12 @@ class ImagesInUse:
         self._seen = {each.id for each in containers}
         self._used(uses(containers, images))
 
-    async def _look_at_records(self, containerd: Containerd, records: Unpacker) -> None:
-        """A record has only the image's name. It counts as what it meant at first sight: the tag may move later."""
+    async def _list_records(self, containerd: Containerd, records: Unpacker) -> None:
+        """Read containerd's container records, which have only the image's name.
+
+        A container keeps the digest that the name had when the container was first seen, because the tag may move
+        later.
+        """
         roots = {each.name: each.target.digest for each in await containerd.images(self._namespace)}
         known, self._known = self._known, {}
         for each in await records.containers():
@@ -120,14 +124,14 @@ class ImagesInUse:
         self._used(frozenset(self._known.values()))
 
 
-async def _note_events(containerd: Containerd, namespace: str, changed: asyncio.Event) -> None:
+async def _signal_events(containerd: Containerd, namespace: str, changed: asyncio.Event) -> None:
     async with aclosing(containerd.events("containers", [namespace])) as events:
         async for _ in events:
             changed.set()
 
 
 def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[Use]:
-    """The images that containers use, by the names that their pods have for them."""
+    """Return the images that the containers use, under the names in their pods' specs."""
     roots, names = _roots(images), dict[Digest, list[str]]()
     for image in images:
         with suppress(InvalidReferenceError):
@@ -139,14 +143,14 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
             continue
         if name := _named(container):
             found.add(Use(name, digest))
-        else:  # before Kubernetes 1.30 it says the ID alone
+        else:  # before Kubernetes 1.30, the CRI reports only the image ID
             known = names.get(digest, [])
             found.update(Use(each, digest) for each in [each for each in known if "@" not in each] or known)
     return frozenset(found)
 
 
 def found_here(containers: Iterable[Container], pods: Mapping[str, int], images: Iterable[Image]) -> list[bool]:
-    """Of each container that is the first in its place, whether its image was on the node before its pod."""
+    """For each container that is not a restart, return whether its image was on the node before its pod."""
     image_times = {each.name: each.created_at.ToNanoseconds() for each in images}
     return [
         image_times[each.image_id] < pods[each.pod]
@@ -156,7 +160,7 @@ def found_here(containers: Iterable[Container], pods: Mapping[str, int], images:
 
 
 def _roots(images: Iterable[Image]) -> Mapping[str, Digest]:
-    """The roots by image ID, which is the name of a record that the CRI plugin makes."""
+    """Map image IDs to root digests. The CRI plugin creates an image record that is named after each ID."""
     roots = {}
     for image in images:
         if "/" not in image.name:
@@ -166,7 +170,7 @@ def _roots(images: Iterable[Image]) -> Mapping[str, Digest]:
 
 
 def _named(container: Container) -> str | None:
-    """The name of its image in the pod's own words, if it is said."""
+    """Return the image name from the pod's spec, if the CRI reports it."""
     for text in container.names:
         if text and not text.startswith("sha256:"):
             with suppress(InvalidReferenceError):

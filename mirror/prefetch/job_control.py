@@ -1,4 +1,4 @@
-"""Lets a prefetch job give way to pods without losing work.
+"""Lets a prefetch job yield to pods without losing work.
 
 A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. The worker
 therefore cancels a job only while it is `idle`. Until then it pauses the job's downloads, and no further layer starts.
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Resumable(Protocol):
-    """A puller whose downloads resume after an interruption. `control` is that of its current job."""
+    """A puller whose downloads resume after an interruption. `control` belongs to its current job."""
 
     control: JobControl
 
 
 class JobControl:
-    """What the worker and a puller share during one attempt to fetch an image."""
+    """The state that the worker and a puller share during one attempt to fetch an image."""
 
     def __init__(self) -> None:
         self.idle = asyncio.Event()
-        """Nothing would be lost if the job were cancelled now."""
+        """Set while the job can be cancelled without losing work."""
         self.awaited = asyncio.Event()
-        """A pod wants this image. Its pull takes over as soon as the job is idle."""
+        """Set when a pod wants this image. The pod's pull takes over as soon as the job is idle."""
         self._may_download = asyncio.Event()
         self._may_unpack = asyncio.Event()
         self._downloads: list[asyncio.Task[None]] = []
@@ -35,7 +35,7 @@ class JobControl:
         self.resume()
 
     def pause(self) -> None:
-        """Start no further layer, and stop the downloads unless the pod that came needs them."""
+        """Unpack no further layer, and stop the downloads unless a pod is waiting for this image."""
         self._may_unpack.clear()
         if self.awaited.is_set():
             self._may_download.set()
@@ -50,7 +50,7 @@ class JobControl:
         self._may_unpack.set()
 
     async def download(self, fetch: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `fetch` to its end. A pause cancels it, and it runs again afterwards."""
+        """Run `fetch` to completion. A pause cancels it, and it is called again after the pause."""
         while True:
             while not self._may_download.is_set():
                 await self._may_download.wait()

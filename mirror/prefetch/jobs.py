@@ -1,9 +1,10 @@
-"""The images that somebody wants on this node, and how it stands with each.
+"""The queue of prefetch jobs: the images that this node should fetch, and the state of each.
 
-A wish comes from a command, the configuration, or what the cluster itself does (`Source`). Several wishes for one image
-are one entry. What was refused is tried again after `RETRIES_S`, unless only a command wanted it: its user is told.
+A job is requested by a command, by the settings, or by activity in the cluster (`Source`). Several requests for one
+image share one entry. A failed job is retried after `RETRIES_S`, unless only a command requested it: then the user sees
+the failure instead.
 
-Pure: time is an argument of `Wishes` as a clock, and the worker is woken by a call.
+This module does no I/O: the clock is passed in, and a callback wakes the worker.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 WISHES_MAX: Final = 64
-"""How many images wait at the same time, without the configured ones."""
+"""The maximum number of unfinished jobs, not counting configured images."""
 CONFIGURED_MAX: Final = IMAGES_MAX
 ENDED_MAX: Final = 64
-"""How many ended ones are remembered, without the configured ones."""
+"""The maximum number of finished jobs that are remembered, not counting configured images."""
 RETRIES_S: Final = (600.0, 3600.0, 6 * 3600.0)
 """Pauses after the first, the second and each further failure."""
 
 
 class Source(Enum):
-    """Who wants an image. The first are served first."""
+    """What requested a job, from the highest priority to the lowest."""
 
     COMMAND = "command"
     ROLLOUT = "rollout"
@@ -40,25 +41,25 @@ class Source(Enum):
 
 _ORDER: Final = tuple(Source)
 WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
-"""The others pull only public images, and stage the rest."""
+"""The sources whose jobs may use credentials. Other jobs pull only public images, and stage the rest."""
 
 
 class State(Enum):
-    """How it stands with an image."""
+    """The state of a prefetch job."""
 
     WAITING = "waiting"
     PULLING = "pulling"
     PRESENT = "present"
-    """It was there already."""
+    """The image was already on the node."""
     DONE = "done"
     FAILED = "failed"
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """An image, as `mirror.core.oci.image_name` writes it, and who wants it.
+    """A request to prefetch an image. `image` is normalized by `mirror.core.oci.image_name`.
 
-    `digest` is what other nodes run under its tag. It is staged if the image cannot be pulled.
+    `digest` is the image that other nodes run under this tag. It is staged if the image cannot be pulled.
     """
 
     image: str
@@ -68,41 +69,41 @@ class Wish:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How it stands with one image; times are those of the clock."""
+    """The current state of the job for one image. Times come from the queue's clock."""
 
     image: str
     sources: frozenset[Source]
     state: State = State.WAITING
     wanted_at: float = 0.0
     since: float = 0.0
-    """When it got into this state."""
+    """When the job entered this state."""
     reason: str = ""
-    """Why it failed, or why it waits."""
+    """Why the job failed, or why it is waiting."""
     bytes_done: int = 0
     bytes_total: int = 0
-    """0 while it is not known."""
+    """0 until the size is known."""
     seconds: float = 0.0
     """How long the pull took, once it is done."""
     failures: int = 0
     again_at: float | None = None
-    """When it is tried again, after a failure or while the runtime is away."""
+    """When the job is retried, after a failure or a temporary obstacle such as a runtime that is down."""
     digest: Digest | None = None
     turns: int = 0
-    """How often it was too slow, and let other images go first."""
+    """How often the job was moved back in the queue for being too slow."""
 
     @property
     def ended(self) -> bool:
-        """Whether nothing is being done for it, nor about to be."""
+        """Whether the job is neither waiting nor running."""
         return self.state not in {State.WAITING, State.PULLING}
 
     @property
     def with_credentials(self) -> bool:
-        """Whether a private image may be fetched for it."""
+        """Whether the job may use credentials to fetch a private image."""
         return not self.sources.isdisjoint(WITH_CREDENTIALS)
 
 
 class Wishes:
-    """The wishes of this node. `clock` tells seconds, of whatever start; `woken` is called when there is work."""
+    """The prefetch jobs of this node. `clock` returns monotonic seconds. `woken` is called when a job is added."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -110,13 +111,13 @@ class Wishes:
         self.woken: Callable[[], None] = lambda: None
 
     def add(self, wish: Wish) -> bool:
-        """Take a wish; False when there is no room for it.
+        """Add a request. Returns False if the queue is full.
 
-        One for an image that is waiting or being pulled joins it. A command starts what ended anew. Others do so too,
-        unless it failed: that has its pauses.
+        A request for an image that is waiting or being pulled joins that job. If the job has ended, it starts again. A
+        failed job restarts at once only for a command; other sources wait for its retry time.
         """
         old = self._all.get(wish.image)
-        if not (old and wish.source in old.sources and not old.ended) and not self._has_room(wish.source):
+        if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish.source):
             return False
         before = old.sources - ({Source.COMMAND} if old.ended else set()) if old else frozenset()
         sources = before | {wish.source}
@@ -135,7 +136,7 @@ class Wishes:
         return True
 
     def withdraw(self, wish: Wish) -> None:
-        """This source wants the image no more. A pull that runs goes on until it is interrupted."""
+        """Withdraw one source's request. A running pull continues until it is interrupted."""
         old = self._all.get(wish.image)
         if old is None or wish.source not in old.sources:
             return
@@ -146,66 +147,66 @@ class Wishes:
             del self._all[wish.image]
 
     def all(self) -> list[Status]:
-        """Every image that is wanted, or was lately, in the order of the wishes."""
+        """Return all current and recent jobs, in the order in which they were added."""
         return list(self._all.values())
 
     def get(self, image: str) -> Status | None:
-        """How it stands with an image; None if nobody wanted it lately."""
+        """Return the status of an image's job, or None if it has no current or recent job."""
         return self._all.get(image)
 
     def open(self) -> int:
-        """How many wait or are being pulled."""
+        """Return the number of jobs that are waiting or running."""
         return sum(not each.ended for each in self._all.values())
 
     def failed(self, source: Source) -> list[Status]:
-        """What this source wants and cannot have, for now."""
+        """Return the jobs of this source that are in the failed state."""
         return [each for each in self._all.values() if source in each.sources and each.state is State.FAILED]
 
     def is_settled(self, source: Source) -> bool:
-        """Whether nothing of what this source wants waits or is being pulled."""
+        """Whether all jobs of this source have ended."""
         return all(each.ended for each in self._all.values() if source in each.sources)
 
     def next(self) -> Status | None:
-        """What to do now: a command's before others, then the oldest. Slow images come last."""
+        """Return the job to run now: by the priority of its source, then the oldest. Slow jobs come last."""
         now = self._clock()
         due = [each for each in self._all.values() if _is_due(each, now)]
         return min(due, key=_rank, default=None)
 
     def next_in_s(self) -> float | None:
-        """In how many seconds a failed one is to be tried again; None without any."""
+        """Return the seconds until the next retry, or None if none is scheduled."""
         times = [each.again_at for each in self._all.values() if each.again_at is not None]
         return max(0.0, min(times) - self._clock()) if times else None
 
-    # What the worker tells.
+    # The worker reports a job's progress through the following methods.
 
     def waits(self, image: str, reason: str, again_s: float | None = None) -> None:
-        """It is interrupted, or cannot begin yet. With `again_s`, other images are served for so many seconds."""
+        """Record that a job was interrupted or cannot start yet. With `again_s`, it is skipped for that long."""
         if (old := self._all.get(image)) and not old.sources:
             del self._all[image]
         self._change(image, State.WAITING, reason=reason, again_at=again_s and self._clock() + again_s)
 
     def yields(self, image: str) -> None:
-        """It is slow, and goes behind the images that have had fewer turns."""
+        """Move a slow job behind the jobs that have been moved back less often."""
         if old := self._all.get(image):
             self._change(image, State.WAITING, turns=old.turns + 1)
             self.waits(image, "it is slow, so other images go first")
 
     def pulls(self, image: str) -> None:
-        """It is being pulled."""
+        """Record that the pull has started."""
         self._change(image, State.PULLING)
 
     def progress(self, image: str, bytes_done: int, bytes_total: int) -> None:
-        """So much of it has come."""
+        """Record how many bytes of the image have arrived."""
         if image in self._all:
             self._all[image] = replace(self._all[image], bytes_done=bytes_done, bytes_total=bytes_total)
 
     def ends(self, image: str, *, seconds: float | None = None) -> None:
-        """It is on this node: it was before, or has come in so many seconds."""
+        """Record success. `seconds` is the duration of the pull, or None if the image was already present."""
         state = State.PRESENT if seconds is None else State.DONE
         self._change(image, state, seconds=seconds or 0.0, failures=0)
 
     def fails(self, image: str, reason: str, again_s: float | None = None) -> None:
-        """It cannot be had, for now; it is tried again in so many seconds, or after the usual pause."""
+        """Record a failure. Unless only a command wants the image, retry after `again_s` or the usual pause."""
         if (old := self._all.get(image)) is None:
             return
         failures = old.failures + 1
@@ -220,14 +221,14 @@ class Wishes:
             self._all[image] = replace(old, state=state, since=self._clock(), **changes)  # type: ignore[arg-type]
             self._forget()
 
-    def _has_room(self, source: Source) -> bool:
+    def _has_capacity(self, source: Source) -> bool:
         if source is Source.CONFIGURED:
             return sum(source in each.sources for each in self._all.values()) < CONFIGURED_MAX
         others = [each for each in self._all.values() if each.sources != {Source.CONFIGURED}]
         return sum(not each.ended for each in others) < WISHES_MAX
 
     def _forget(self) -> None:
-        """Forget the oldest that ended; what is configured stays for as long as it is."""
+        """Forget the oldest finished jobs beyond `ENDED_MAX`. Jobs for configured images are kept."""
         ended = [each for each in self._all.values() if each.ended and Source.CONFIGURED not in each.sources]
         for each in sorted(ended, key=lambda each: each.since)[: max(0, len(ended) - ENDED_MAX)]:
             del self._all[each.image]

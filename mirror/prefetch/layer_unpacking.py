@@ -1,9 +1,9 @@
 """Unpacks the layers of an image in order, each as soon as it has arrived, as containerd's own pull does.
 
 A pod that wants the image waits for the layer that is being unpacked. The agent holds the pod's first request, but only
-for `mirror.prefetch.pods.HOLD_S_MAX`: containerd gives up on a response after 30 s. For longer layers the job also
-opens the image's configuration for writing. containerd's pull then waits as it does for another pull that writes the
-same object, without a time limit. containerd releases that lock when the job ends or the agent dies.
+for `mirror.prefetch.pods.HOLD_S_MAX`, because containerd gives up on a response after 30 s. For layers that take
+longer, the job also opens the image's configuration for writing, which locks it. containerd's pull waits for that lock
+without a time limit, as it would for another pull. containerd releases the lock when the job ends or the agent dies.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Layer, Unpacker
 
 STALL_S: Final = 20.0
-"""A pod stops waiting for a layer whose snapshot has not grown for so long, unless it may still be being flushed."""
+"""A pod stops waiting if the layer's snapshot has not grown for this long, unless it may still be flushing."""
 FLUSH_BYTES_PER_S_MIN: Final = 25_000_000
 """A slow disk's speed. A snapshot does not grow while it is flushed, which can take minutes for many gigabytes."""
 
 
 class LayerUnpacking:
-    """Makes the snapshots of one image for each of the `snapshotters`, under a `lease`."""
+    """Creates the snapshots of one image in each of the `snapshotters`, under a `lease`."""
 
     def __init__(self, unpacker: Unpacker, snapshotters: Collection[str], lease: str, control: JobControl) -> None:
         self._unpacker = unpacker
@@ -42,9 +42,10 @@ class LayerUnpacking:
         downloads: Mapping[Digest, Awaitable[None]],
         lock_config: Callable[[], Awaitable[None]],
     ) -> None:
-        """Unpack all layers; those without a download are there. `lock_config` holds the lock until it is cancelled.
+        """Unpack all layers. A layer without an entry in `downloads` is already in containerd.
 
-        Raises as the downloads and `Unpacker.unpack_layer` do.
+        `lock_config` must hold the lock until it is cancelled. Errors of the downloads and of `Unpacker.unpack_layer`
+        propagate.
         """
         parent = ""
         for layer in layers:
@@ -62,7 +63,7 @@ class LayerUnpacking:
             parent = layer.chain_id
 
     async def _keep_pod_waiting(self, lock_config: Callable[[], Awaitable[None]]) -> NoReturn:
-        """Once a pod wants the image, make its pull wait while the snapshot grows. Raises `UnavailableError` then."""
+        """Once a pod wants the image, block its pull while the snapshot grows. Raises `UnavailableError` on a stall."""
         await self._control.awaited.wait()
         locking = asyncio.ensure_future(lock_config())
         try:

@@ -1,4 +1,4 @@
-"""What an image consists of on a machine like this one: who has all of that has a copy that others can get."""
+"""Lists the objects of an image for this node's platform. A node that holds all of them has a complete copy."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 IMAGES_MAX: Final = 1024
 ANSWER_S_MAX: Final = 20.0
 AGAIN_S: Final = 600.0
-"""What nobody gave is not asked for again so soon."""
+"""How long to wait before looking up an image again after the lookup failed."""
 
 
 class Layers:
-    """Reads manifests from a source, which may be the whole cluster, and remembers what they say."""
+    """Reads manifests from a source, which may be the whole cluster, and caches the objects that they list."""
 
     def __init__(self, source: Source, clock: Callable[[], float]) -> None:
         self._source = source
@@ -32,8 +32,10 @@ class Layers:
         self._known: OrderedDict[Digest, frozenset[Digest]] = OrderedDict()
 
     async def of(self, repository: Repository, root: Digest) -> frozenset[Digest]:
-        """The manifest for this platform, its configuration and its layers; none when there is none for it, or
-        while that cannot be found out."""
+        """Return the digests of this platform's manifest, its configuration and its layers.
+
+        The set is empty if the image does not exist for this platform, or if its manifests cannot be read now.
+        """
         if root in self._known:
             return self._known[root]
         self._missed = {each: at for each, at in self._missed.items() if at > self._clock() - AGAIN_S}

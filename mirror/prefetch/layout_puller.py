@@ -1,6 +1,6 @@
-"""Fetches images into the agent's own layout store, where no runtime has one: on machines with podman, say.
+"""Fetches images into the agent's own layout store. It is used without containerd or Docker, for example with podman.
 
-It pulls through the agent's client face, as a runtime would. The store keeps what passes through.
+It pulls through the agent's client listener, as a runtime would, and the store keeps what passes through.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 
 class LayoutPuller:
-    """Pulls with the agent's own client into its `store`, in `layout_dir`.
+    """A `Puller` that uses the agent's own client to fill `store`, whose files are in `layout_dir`.
 
-    `meaning` tells what a name was last known to mean.
+    `meaning` returns the last known digest of a name.
     """
 
     disk_factor = 1.0
@@ -45,11 +45,11 @@ class LayoutPuller:
         self._meaning = meaning
 
     async def directory(self) -> Path:
-        """The store's."""
+        """Return the store's directory."""
         return self._layout_dir
 
     async def has(self, image: str) -> bool:
-        """Whether the store has all of it."""
+        """Whether the store has every object of the image."""
         repository, reference = parse_image_name(image)
         root = self._meaning(repository, reference)
         objects = await image_objects(self._store, root) if root else None
@@ -61,7 +61,7 @@ class LayoutPuller:
         return objects is not None
 
     async def pull(self, image: str, login: Login | None) -> None:
-        """Fetch its objects one after the other; those that are there cost nothing."""
+        """Fetch the image's objects one at a time. Objects that are already in the store are read locally."""
         repository, reference = parse_image_name(image)
         async with self._client.connect(repository, login) as agent:
             listed = descriptors((await agent.manifests(reference))[-1].data)
@@ -72,8 +72,8 @@ class LayoutPuller:
             raise PullFailedError("the store has too little free space (layout_bytes_max)")
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
-        """Nothing: what came is content like any other, and goes when it is the least recently used."""
+        """Do nothing: the store evicts the objects of an unfinished pull like any others, least recently used first."""
 
     async def expire(self, *, disk_full: bool) -> bool:
-        """Nothing, for the same reason. The store gives no image a name in the runtime, so it is its own stager."""
+        """Do nothing: the store evicts by itself. It creates no image in a runtime, so it also serves as `Stager`."""
         return False

@@ -1,7 +1,8 @@
 """Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
-A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator who
-leads, and then the leader whether bytes arrive. From then on its own claim is answered with "follow".
+A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator which
+node leads, and then asks that leader whether bytes are arriving. If they are, this node can safely claim the lease,
+because it will be told to follow.
 """
 
 from __future__ import annotations
@@ -19,23 +20,24 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Part
 
 BLOBS_PER_SPOOL: Final = 4
-"""A blob that the leader spools is read in flight only if so many of its size fit: runtimes pull three at a time."""
+"""A spooled blob is only read during its download if this many of its size fit: runtimes pull three at a time."""
 
 
 class Download(Enum):
-    """What a leader does with a blob."""
+    """The state of a blob's download on its leader."""
 
     NONE = auto()
     """No leader is known, or it has no bytes yet."""
     SHARED = auto()
-    """Its bytes arrive, and other nodes can read them."""
+    """Bytes are arriving, and other nodes can read them."""
     TOO_LARGE = auto()
-    """The leader may drop its first bytes (`mirror.p2p.transfers.spool_window`). A late reader would need the registry,
-    and a slow one would delay the leader's pod."""
+    """The leader may drop the start of the blob (`mirror.p2p.transfers.spool_window`). A late reader would then need
+    the registry, and a slow reader would delay the leader's pod.
+    """
 
 
 class Leaders:
-    """Asks members for their `Part`. `spool_bytes_max` is this node's setting, which stands for that of the others."""
+    """Queries members for their `Part` in a download. All nodes are assumed to have the same `spool_bytes_max`."""
 
     def __init__(
         self,
@@ -50,7 +52,7 @@ class Leaders:
         self._bytes_max = spool_bytes_max // BLOBS_PER_SPOOL
 
     async def download(self, registry: str, digest: Digest) -> Download:
-        """What becomes of a blob now. A member that does not answer counts as `Download.NONE`."""
+        """Return the state of a blob's download. If a member does not answer, the result is `Download.NONE`."""
         name = self._roster().in_cluster(object_name(registry, digest).encode())[0]
         coordinator = await self._ask(name, registry, digest)
         for leader in coordinator.leaders if coordinator else ():

@@ -1,10 +1,11 @@
-"""What members ask each other about prefetching, and what they answer: JSON, carried by gossip's encrypted questions.
+"""The JSON messages that members exchange about prefetching. They travel in gossip's encrypted `Question`.
 
-A question names images, and says whether they are wished for or only asked about; none means all that the node knows
-of. The answer is a report of each image. No credentials are in either. Whoever can ask has the cluster secret.
+A request lists images. With `"wish": true` it adds jobs for them, and otherwise it only queries their state. An empty
+list queries all jobs of the node. The response has one report per image. Neither contains credentials, and only holders
+of the cluster secret can send a request.
 
-A wish for a pushed tag comes with the digest that the tag means to the asker. A node leaves the tag out of its answer
-while a pull might still give another build, and is then asked again.
+A request to prefetch a pushed tag includes the digest that the tag has on the sender. While a pull might still yield
+another build, the node leaves the tag out of its response, and the sender repeats the request.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ if TYPE_CHECKING:
     from mirror.prefetch.jobs import Status, Wishes
 
     PushedDigest = Callable[[str], str | None]
-    """What a pushed tag means on this node: a digest, or "" if it is unknown. None for any other image."""
+    """Returns the digest of a pushed tag on this node, "" if it is unknown, or None if the image is not a
+    pushed tag.
+    """
 
 WORD: Final = b"prefetch "
-"""What a question begins with."""
+"""The prefix that identifies a prefetch request."""
 REPORTS_MAX: Final = WISHES_MAX
-"""Images in one answer; with the limits on their names and reasons it stays below that of gossip."""
+"""The maximum number of images in a response. With the limits on names and reasons, it fits into a gossip message."""
 REASON_CHARACTERS_MAX: Final = 300
 NUMBER_MAX: Final = 2**53 - 1
 
@@ -38,7 +41,7 @@ log = logging.getLogger("mirror.prefetch")
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """How it stands with an image on a node; see `mirror.prefetch.jobs.Status`."""
+    """The state of one prefetch job, as a node reports it to other members. See `mirror.prefetch.jobs.Status`."""
 
     image: str
     state: State
@@ -50,7 +53,7 @@ class Report:
 
     @classmethod
     def of(cls, status: Status) -> Report:
-        """What a node says of an image that is wished for."""
+        """Create the report for a job. The reason is truncated, and unprintable characters are replaced."""
         return cls(
             status.image,
             status.state,
@@ -67,14 +70,14 @@ def nothing_pushed(_image: str) -> None:
 
 
 def write_question(images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed) -> bytes:
-    """A question about images; at most `WISHES_MAX`."""
+    """Encode a request for at most `WISHES_MAX` images. With `wish`, the receiver adds jobs for them."""
     assert len(images) <= WISHES_MAX
     digests = [pushed(image) for image in images] if wish else []
     return WORD + orjson.dumps({"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {}))
 
 
 def read_reports(data: bytes) -> list[Report]:
-    """Read what a member answers. Raises ValueError."""
+    """Decode a member's response. Raises ValueError."""
     document = orjson.loads(data)
     if not isinstance(document, list) or len(document) > REPORTS_MAX:
         raise ValueError("an answer is a list of reports")
@@ -102,13 +105,13 @@ def _read_report(fields: Any) -> Report:
 def answer_members(
     wishes: Wishes, others: Callable[[str, bytes], bytes], pushed: PushedDigest = nothing_pushed
 ) -> Callable[[str, bytes], bytes]:
-    """Answers the questions of members about prefetching; `others` answers all other ones.
+    """Return a handler for members' prefetch requests, which passes all other requests to `others`.
 
-    It is given who asks and what; a ValueError leaves a question without an answer.
+    A handler takes the sender's name and the request. If it raises ValueError, no response is sent.
     """
 
     def is_ready(image: str, digest: object) -> bool:
-        """Whether a wish would get this build. It would join a running pull, which may have resolved the tag before."""
+        """Whether a new job would get this build. It would join a running pull, which may have an older digest."""
         status = wishes.get(image)
         return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))
 
@@ -127,8 +130,8 @@ def answer_members(
             reports = [Report.of(each) for each in latest[:REPORTS_MAX]]
         elif document.get("wish") is True:
             digests = document.get("digests")
-            meant = dict(zip(images, digests, strict=False)) if isinstance(digests, list) else {}
-            reports = [_wished(wishes, image, member) for image in images if is_ready(image, meant.get(image))]
+            expected = dict(zip(images, digests, strict=False)) if isinstance(digests, list) else {}
+            reports = [_add_job(wishes, image, member) for image in images if is_ready(image, expected.get(image))]
         else:
             reports = [Report.of(status) for image in images if (status := wishes.get(image))]
         return orjson.dumps([asdict(each) for each in reports])
@@ -136,7 +139,7 @@ def answer_members(
     return answer
 
 
-def _wished(wishes: Wishes, image: str, member: str) -> Report:
+def _add_job(wishes: Wishes, image: str, member: str) -> Report:
     log.info("%s asks for %s", member, image)
     if not wishes.add(Wish(image, Source.COMMAND)):
         return Report(image, State.FAILED, f"{WISHES_MAX} images are waiting on this node already")

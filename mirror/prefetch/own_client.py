@@ -1,6 +1,7 @@
-"""Fetches images through the agent's own client face, so that the rules, the herd and the log are those of a runtime.
+"""A registry client that pulls through the agent's own client listener.
 
-It gives one object at a time; where the bytes go is for the pullers.
+Prefetching thereby gets the same rules, coordination between nodes and logging as a runtime's pull. The client reads
+one object at a time, and the pullers decide where the bytes go.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
     from mirror.prefetch.credentials import Login
 
 SILENCE_S_MAX: Final = 30.0
-"""The longest wait for an answer, and between its bytes."""
+"""The timeout for a response, and between two reads of its body."""
 
 
 class Manifest(NamedTuple):
-    """A manifest, and its bytes; `role` is index for one that lists others."""
+    """A manifest with its bytes. `role` is "index" if it lists other manifests, and "manifest" otherwise."""
 
     role: str
     digest: Digest
@@ -43,7 +44,7 @@ class Manifest(NamedTuple):
 
 
 class OwnClient:
-    """Asks the agent at `url`; `get_token` is `mirror.upstream.source.Upstream.token`.
+    """Connects to the agent at `url`. `get_token` is `mirror.upstream.source.Upstream.token`.
 
     `before` is awaited before each request.
     """
@@ -60,14 +61,14 @@ class OwnClient:
 
     @asynccontextmanager
     async def connect(self, repository: Repository, login: Login | None) -> AsyncGenerator[OwnConnection]:
-        """A connection for the objects of one repository."""
+        """Open a connection for the objects of one repository."""
         client = Client(AddressGuard(lambda: [self._url]), Proxies(), connect_s=SILENCE_S_MAX, silence_s=SILENCE_S_MAX)
         async with aclosing(client):
             yield OwnConnection(client, self._url, repository, login, self._get_token, before=self._before)
 
 
 class OwnConnection:
-    """Made by `OwnClient.connect`. Everything raises `PullFailedError` and `UnavailableError`."""
+    """Created by `OwnClient.connect`. All methods can raise `PullFailedError` and `UnavailableError`."""
 
     def __init__(
         self,
@@ -88,7 +89,7 @@ class OwnConnection:
         self._authorization: dict[str, str] = {}
 
     async def manifests(self, reference: Reference) -> list[Manifest]:
-        """What describes an image for this platform: its index, if it has one, and its manifest."""
+        """Return an image's manifests for this platform: its index, if it has one, and then its manifest."""
         request = Request(self.repository, Kind.MANIFEST, reference)
         with closing(await self._get("HEAD", request)) as response:
             root = read_descriptor(request, response)
@@ -106,7 +107,7 @@ class OwnConnection:
             return await read_all(content.body, MANIFEST_BYTES_MAX)
 
     async def read(self, digest: Digest, start: int = 0) -> AsyncGenerator[bytes]:
-        """The bytes of a blob from `start` on, in chunks."""
+        """Yield the bytes of a blob in chunks, from offset `start`."""
         request = Request(self.repository, Kind.BLOB, digest, ByteRange.starting_at(start) if start else None)
         with closing(await self._get("GET", request)) as response:
             content = await response.open(request, "agent", SILENCE_S_MAX)
@@ -115,14 +116,14 @@ class OwnConnection:
                     yield chunk
 
     async def _get(self, method: str, request: Request) -> Response:
-        """An answer that has what was asked for."""
+        """Send a request, authenticate if necessary, and return the response if it is a success."""
         if self._before:
             await self._before(request)
-        response = await self._ask(method, request)
-        if response.status == 401:  # at first, and when a token is too old
+        response = await self._send(method, request)
+        if response.status == 401:  # on the first request, and when the token has expired
             response.close()
             self._authorization = await self._authorize(response)
-            response = await self._ask(method, request)
+            response = await self._send(method, request)
         if response.status in OPENED:
             return response
         response.close()
@@ -138,7 +139,7 @@ class OwnConnection:
             raise PullFailedError("the registry does not have it")
         raise UnavailableError(f"no source is available now ({response.status})")
 
-    async def _ask(self, method: str, request: Request) -> Response:
+    async def _send(self, method: str, request: Request) -> Response:
         query = urlencode({"ns": self.repository.registry})
         url = f"{self._url}/v2/{self.repository.name}/{request.kind.value}/{request.reference}?{query}"
         headers = {"User-Agent": OWN_CLIENT, "Accept": ACCEPT} | self._authorization
@@ -149,9 +150,9 @@ class OwnConnection:
             raise UnavailableError(f"the agent's own client port does not answer: {reason(error)}") from error
 
     async def _authorize(self, refusal: Response) -> dict[str, str]:
-        """The header that answers a challenge: a token, or else the password.
+        """Return the Authorization header for a 401 response: a bearer token, or else the password.
 
-        A host that the registry redirects to does not get the password, nor does its token server.
+        The password is never sent to a host that the registry redirects to, or to that host's token server.
         """
         basic = None
         if self._login and REDIRECTED_HEADER not in refusal.headers:

@@ -1,17 +1,17 @@
-"""Tells whether the runtime is pulling an image for a pod, so that prefetching gives way.
+"""Detects that the runtime is pulling an image for a pod, so that prefetching can pause.
 
-It listens at the client face. A pull shows by a HEAD for an image that is not here, or else by its requests for
-content: a HEAD for one that is here is that of a pod that wants to know whether its tag has moved. Prefetching gives
-way as soon as the name is asked for (`Lookups`): the registry's answer takes long on a link that is full.
+It observes the requests on the client listener. Any GET indicates a pull, and so does a HEAD for an image that this
+node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as a name
+is looked up (`Lookups`), because the registry's response would be slow on a saturated link.
 
-The agent's own client says who it is. When the worker has the runtime pull, its requests are told apart: they are for
-the repository that it said before, and ask for the image's name once: by HEAD, and then by GET if it is a digest. When
-that name is asked for again, a pod wants the same image.
+Prefetching's own requests are excluded. The agent's client identifies itself by its User-Agent. When the worker makes
+the runtime pull, the requests are for the repository that the worker announced, and they request the image's name once:
+by HEAD, and then by GET if it is a digest. A second request for that name means that a pod wants the same image.
 
-If a pod asks for the image that is being unpacked, the response waits for the current layer
-(`mirror.prefetch.job_control`): the pod's pull would have to start that layer again.
+If a pod requests the image that is being unpacked, the response waits for the current layer
+(`mirror.prefetch.job_control`). Otherwise the pod's pull would have to start that layer again.
 
-It sees nothing of a runtime that does not pull through the mirror.
+Pulls that bypass the mirror are not detected.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Digest, Reference, Repository
 
 QUIET_S: Final = 10.0
-"""So long after the last sign of a pull prefetching goes on. Less interrupts it more often during one."""
+"""Prefetching resumes this long after the last sign of a pull. With less, one pull would interrupt it more often."""
 RESUME_S: Final = 1.0
-"""The same for a job that loses nothing when it is interrupted. It uses the gaps between the pulls of a busy node."""
+"""Replaces `QUIET_S` for a job that loses nothing when interrupted, so it can use the gaps between pulls."""
 HOLD_S_MAX: Final = 20.0
-"""How long a pod's request may take if it is held. It is less than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`."""
+"""How long a pod's request may be held. It is less than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`."""
 
 
 class PodPulls:
-    """Watches the client face. `clock` tells seconds, of whatever start.
+    """Tracks the runtime's pulls for pods. `clock` returns monotonic seconds.
 
-    `is_here` tells whether this node has an image; None when it is not known what its name means.
+    `is_here` returns whether this node has an image, or None if the digest of its name is unknown.
     """
 
     def __init__(
@@ -65,48 +65,48 @@ class PodPulls:
         self._control = JobControl()
         self._ended = asyncio.Event()
         self.came = asyncio.Event()
-        """A pull for a pod was seen since `begin`."""
+        """Set when a pull for a pod was seen since `begin`."""
         self.named: Callable[[Repository, Reference, Digest, str | None], None] = lambda *_: None
         """Called when the runtime has resolved a name for a pod, with the digest and the request's Authorization."""
 
     def face(self, then: Observer) -> FacePulls:
-        """The observer of one face; it passes on what it hears."""
+        """Return an observer for one listener, which also forwards all events to `then`."""
         return FacePulls(self, then)
 
     def begin(self, repository: Repository, reference: Reference, control: JobControl | None = None) -> None:
-        """From now on, until `end`, the worker fetches this image."""
+        """Record that the worker fetches this image, until `end` is called."""
         self._fetched = (repository, reference)
         self._control, self._ended = control or JobControl(), asyncio.Event()
         self.came.clear()
 
     def runtime_pulls(self) -> None:
-        """From now on, until `end`, it has the runtime do that, whose requests for the image are the worker's own."""
+        """Attribute the runtime's requests for the current image to the worker, until `end` is called."""
         self._own, self._own_named = self._fetched, set()
 
     def end(self) -> None:
-        """All requests are for pods again, and the pods that waited for the job continue."""
+        """End the job: attribute all requests to pods again, and release the requests that waited for it."""
         if self._fetched and self._control.awaited.is_set():
             self._named_at[self._fetched] = self._clock()
         self._fetched = self._own = None
         self._ended.set()
 
     def quiet_in_s(self, *, resumable: bool = False) -> float:
-        """In how many seconds prefetching may go on, if no pod pulls until then; 0 means now."""
+        """Return the seconds until prefetching may resume if no further pod pulls. 0 means now."""
         quiet_s = min(RESUME_S, self._quiet_s) if resumable else self._quiet_s
         if self._running or self._lookups:
             return quiet_s
         return max(0.0, self._last_at + quiet_s - self._clock())
 
     def taken_over_s(self, repository: Repository, reference: Reference) -> float:
-        """For how many seconds an image is left to a pod that asked for it; 0 if none did.
+        """Return how many more seconds to leave an image to a pod that requested it, or 0 if none did.
 
-        A pull that finds its layers in containerd shows no further sign, so this is a guess.
+        This is an estimate: a pull that finds its layers in containerd sends no further requests.
         """
         return max(0.0, self._named_at.get((repository, reference), float("-inf")) + self._quiet_s - self._clock())
 
     @contextmanager
     def looking_up(self, request: Request) -> Iterator[None]:
-        """A name is asked for. If the answer does not tell of a pull (there is no such image), prefetching goes on."""
+        """Pause prefetching while a name is looked up. It resumes at once if no pull follows, as after a 404."""
         repository, reference = request.repository, request.reference
         own = request.user_agent == OWN_CLIENT or self._is_own(repository)
         if request.kind is not Kind.MANIFEST or own or self._has(repository, reference):
@@ -120,7 +120,7 @@ class PodPulls:
             self._lookups -= 1
 
     def resolved(self, request: Request, digest: Digest) -> asyncio.Event | None:
-        """A name was resolved. If a pod wants the image that is being fetched, returns the event of the job's end."""
+        """Record a resolved name. If a pod wants the current job's image, return an event for the end of the job."""
         own = self._is_own(request.repository)
         if request.kind is not Kind.MANIFEST or own or not request.user_agent.startswith(RUNTIMES):
             return None
@@ -136,7 +136,7 @@ class PodPulls:
         return self._ended
 
     def answered(self, answer: ResponseRecord) -> None:
-        """A status line goes out."""
+        """Record that a response has started."""
         if self._is_for_pod(answer):
             self._last_at = self._clock()
             self.came.set()
@@ -144,17 +144,19 @@ class PodPulls:
                 self._running.add(answer)
 
     def ended(self, answer: ResponseRecord) -> None:
-        """The content has been sent, or one side broke off."""
+        """Record that a response was completed or aborted."""
         if answer in self._running:
             self._running.remove(answer)
             self._last_at = self._clock()
 
     def _has(self, repository: Repository, reference: Reference) -> bool | None:
-        """Whether this node has an image. The manifest of one that is being fetched may be here already."""
+        """Whether this node has an image. The current job's image is not complete, even if its manifest is here."""
         return (repository, reference) != self._fetched and self._is_here(repository, reference)
 
     def _is_own(self, repository: Repository) -> bool:
-        """Whether the runtime pulls this for the worker. Docker asks for `localhost:PORT/NAME` as just NAME."""
+        """Whether the runtime is pulling this repository for the worker. Docker requests `localhost:PORT/NAME`
+        as NAME.
+        """
         return self._own is not None and str(repository) in {str(self._own[0]), self._own[0].name}
 
     def _is_for_pod(self, answer: ResponseRecord) -> bool:
@@ -165,7 +167,7 @@ class PodPulls:
             is_named = answer.method == "HEAD" and request.kind is Kind.MANIFEST and answer.status < 300
             return answer.method == "GET" or (is_named and self._has(request.repository, request.reference) is False)
         if request.kind is Kind.BLOB or (answer.method == "GET" and request.reference != self._own[1]):
-            return False  # what it needs beside its name, whose digests are not known here
+            return False  # the image's other objects, whose digests are not known here
         if request.reference != self._own[1] or answer.method in self._own_named:
             return True
         if answer.status < 300:
@@ -174,14 +176,14 @@ class PodPulls:
 
 
 class Lookups:
-    """A source that tells `PodPulls` of each name that the runtime asks for."""
+    """Wraps a source, and reports each name that the runtime looks up to `PodPulls`."""
 
     def __init__(self, source: Source, pulls: PodPulls) -> None:
         self._source = source
         self._pulls = pulls
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does, after the job that unpacks the same image has made way."""
+        """Resolve a request. If a job is fetching the same image, wait up to `HOLD_S_MAX` for that job to stop."""
         deadline = asyncio.get_running_loop().time() + HOLD_S_MAX
         with self._pulls.looking_up(request):
             descriptor = await self._source.resolve(request)
@@ -192,28 +194,28 @@ class Lookups:
             return descriptor
 
     async def open(self, request: Request) -> Content:
-        """As the source does."""
+        """Open an object in the wrapped source."""
         with self._pulls.looking_up(request):
             return await self._source.open(request)
 
 
 class FacePulls:
-    """Tells `PodPulls` what one face does, then the next observer."""
+    """Forwards the events of one listener to `PodPulls`, and then to the next observer."""
 
     def __init__(self, pulls: PodPulls, then: Observer) -> None:
         self._pulls = pulls
         self._then = then
 
     def noted(self, step: Step) -> None:
-        """A step was taken."""
+        """Forward a step of a request to the next observer."""
         self._then.noted(step)
 
     def answered(self, answer: ResponseRecord) -> None:
-        """A status line goes out."""
+        """Report that a response has started."""
         self._pulls.answered(answer)
         self._then.answered(answer)
 
     def ended(self, answer: ResponseRecord) -> None:
-        """The content has been sent, or one side broke off."""
+        """Report that a response was completed or aborted."""
         self._pulls.ended(answer)
         self._then.ended(answer)

@@ -1,12 +1,12 @@
-"""Decides which announced updates this node follows, and finds out whether each guess was right.
+"""Predicts which of the announced updates this node will need, and tracks whether each prediction was right.
 
 A node follows an update if it uses the old image, within these limits for each repository:
 
-- `HOURLY_MAX` images in an hour, and one successor for each old image: a newer guess replaces the one before.
-- An image that was a miss is fetched once more at most, and only for a confirmed update: a canary was promoted.
-- After `MISSES_MAX` misses in a row only confirmed updates are followed, until there is a hit.
+- At most `HOURLY_MAX` images per hour, and one successor per old image: a newer prediction replaces the earlier one.
+- An image that was a miss is fetched at most once more, and only for a confirmed update, such as a promoted canary.
+- After `MISSES_MAX` misses in a row, only confirmed updates are followed until there is a hit.
 
-Pure: time is an argument.
+This module does no I/O: time is an argument.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ HOURLY_MAX: Final = 4
 MISSES_MAX: Final = 2
 TRIES_MAX: Final = 2
 EXPECTED_S: Final = 3600.0
-"""A guess is a miss when nothing was heard of its rollout for so long."""
+"""A prediction becomes a miss if its update has not been announced for this long."""
 REMEMBERED_S: Final = 24 * 3600.0
-"""How long an outcome counts."""
+"""How long an outcome is remembered for the limits."""
 PULLING_S: Final = 600.0
-"""For so long after a pull has begun, on this node or another one, it may still be running."""
+"""How long a pull, on this node or another one, is assumed to be running after it began."""
 
 
 class Outcome(Enum):
-    """What became of a guess."""
+    """The outcome of a prediction."""
 
     OPEN = "open"
     HIT = "hit"
@@ -44,7 +44,7 @@ class Outcome(Enum):
 
 @dataclass(slots=True, eq=False)
 class Guess:
-    """An image that this node expects to need instead of `old`."""
+    """A prediction that this node will need an image in place of `old`."""
 
     repository: Repository
     digest: Digest
@@ -55,12 +55,12 @@ class Guess:
 
     @property
     def image(self) -> str:
-        """Its name by digest."""
+        """The image's name, by digest."""
         return f"{self.repository}@{self.digest}"
 
 
 class Guesses:
-    """The guesses of one node. Each method returns those that it has made or ended."""
+    """The predictions of one node. The methods that take an event return the predictions that it created or ended."""
 
     def __init__(self) -> None:
         self._all: list[Guess] = []
@@ -68,7 +68,7 @@ class Guesses:
         self._pulled_at: dict[Digest, float] = {}
 
     def heard(self, update: Update, now: float) -> list[Guess]:
-        """Another node announces an update."""
+        """Handle an update that another node announces."""
         repository, digest = parse_image_name(update.new.image)[0], update.new.digest
         earlier = [each for each in self._all if each.repository == repository]
         same = [each for each in earlier if each.digest == digest]
@@ -89,37 +89,37 @@ class Guesses:
         return [*replaced, self._all[-1]]
 
     def pulls(self, digest: Digest, now: float) -> list[Guess]:
-        """The runtime of this node pulls an image."""
+        """Record that this node's runtime is pulling an image, which makes its prediction a hit."""
         self._pulled_at[digest] = now
         return self._end([each for each in self._all if each.digest == digest], Outcome.HIT)
 
     def used(self, uses: frozenset[Use]) -> list[Guess]:
-        """These images are in use here now."""
+        """Record the images that are in use here now, which makes their predictions hits."""
         self._in_use = {(parse_image_name(each.image)[0], each.digest) for each in uses}
         return self._end([each for each in self._all if (each.repository, each.digest) in self._in_use], Outcome.HIT)
 
     def tick(self, now: float) -> list[Guess]:
-        """Time has passed."""
+        """End overdue predictions as misses, and forget old ones."""
         missed = self._end([each for each in self._all if each.heard_at <= now - EXPECTED_S], Outcome.MISS)
         self._all = [each for each in self._all if each.heard_at > now - REMEMBERED_S]
         self._pulled_at = {digest: at for digest, at in self._pulled_at.items() if at > now - PULLING_S}
         return missed
 
     def latest(self, image: str) -> Guess | None:
-        """The last guess of an image, which is named by digest."""
+        """Return the latest prediction for an image that is named by digest."""
         return next((each for each in reversed(self._all) if each.image == image), None)
 
     def may_be_arriving(self, repository: Repository, now: float) -> bool:
-        """Whether another node may still be downloading what this one stages of a repository.
+        """Whether another node may still be downloading an image of this repository that this node is staging.
 
-        A hit counts too: the job continues while the pod waits for a layer.
+        This includes hits, because the job continues while the pod waits for a layer.
         """
-        guesses = [each for each in self._all if each.repository == repository and each.outcome is not Outcome.MISS]
-        return any(each.made_at > now - PULLING_S for each in guesses)
+        predictions = [each for each in self._all if each.repository == repository and each.outcome is not Outcome.MISS]
+        return any(each.made_at > now - PULLING_S for each in predictions)
 
     @staticmethod
-    def _end(guesses: list[Guess], outcome: Outcome) -> list[Guess]:
-        ended = [each for each in guesses if each.outcome is Outcome.OPEN]
+    def _end(predictions: list[Guess], outcome: Outcome) -> list[Guess]:
+        ended = [each for each in predictions if each.outcome is Outcome.OPEN]
         for each in ended:
             each.outcome = outcome
         return ended

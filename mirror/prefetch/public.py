@@ -1,7 +1,7 @@
-"""Finds out whether the registry gives an image to anyone: only such images are pulled without being asked for.
+"""Checks whether an image is public. Automatic prefetching pulls only public images.
 
-The registry itself is asked, without credentials. What it wants to be asked about (`authorize = "upstream"`) is
-private.
+The check is an anonymous request to the registry. All images of a protected registry (`authorize = "upstream"`) are
+treated as private.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class PublicImages:
-    """Asks the `registries`; `policy` are the rules in force, and `endpoint` is how a registry is reached."""
+    """Queries the `registries`. `policy` returns the current rules, and `endpoint` a registry's connection settings."""
 
     def __init__(
         self, registries: Attesting, policy: Callable[[], Policy], endpoint: Callable[[str], Endpoint]
@@ -34,7 +34,7 @@ class PublicImages:
         self._endpoint = endpoint
 
     def check_rules(self, repository: Repository, reference: Reference) -> None:
-        """Return if the operator's rules allow fetching an image without being asked to. Raises `NotFoundError`."""
+        """Raise `NotFoundError` unless the operator's rules allow fetching the image automatically."""
         registry = repository.registry
         if self._policy().is_protected(registry):
             raise NotFoundError(f"{registry} is protected")
@@ -42,19 +42,17 @@ class PublicImages:
             raise NotFoundError(f"{repository} is not mirrored")
 
     async def check(self, repository: Repository, reference: Reference) -> None:
-        """Return if anyone may have it. Raises `mirror.core.errors.SourceError`."""
+        """Raise `mirror.core.errors.SourceError` unless an anonymous client may pull the image."""
         self.check_rules(repository, reference)
         endpoint = self._endpoint(repository.registry)
-        if endpoint.headers or endpoint.client_certificates:  # it serves the agent what others do not get
+        if endpoint.headers or endpoint.client_certificates:  # the agent's requests would not be anonymous
             raise NotFoundError(f"{repository.registry} is asked with credentials of the operator")
         await self.check_exists(repository, reference)
 
     async def check_exists(
         self, repository: Repository, reference: Reference, authorization: str | None = None
     ) -> None:
-        """Return if the registry serves an image to a client with this header. Raises
-        `mirror.core.errors.SourceError`.
-        """
+        """Raise `mirror.core.errors.SourceError` unless the registry serves the image to a client with this header."""
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT, authorization=authorization)
         try:
             await self._registries.authorize(request)

@@ -1,4 +1,4 @@
-"""What fetches an image for a node: the agent with the runtime (`runtime_puller`), or alone (`layout_puller`)."""
+"""The interface through which the worker fetches images. See `runtime_puller`, `docker_puller` and `layout_puller`."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ if TYPE_CHECKING:
 
 
 class PullFailedError(Exception):
-    """An image cannot be had, for a reason that does not pass soon; says it in a sentence without credentials."""
+    """The image cannot be fetched, and retrying soon will not help. The message contains no credentials."""
 
 
 class Puller(Protocol):
-    """Fetches images, one at a time. All of it raises `mirror.core.errors.UnavailableError` while it cannot work."""
+    """Fetches images, one at a time. All methods raise `mirror.core.errors.UnavailableError` on a temporary failure."""
 
     @property
     def disk_factor(self) -> float:
-        """How many bytes of the disk a byte of layers takes."""
+        """The bytes of disk space that are needed per byte of compressed layers."""
         ...
 
     async def directory(self) -> Path:
-        """A directory on the disk that the images come to."""
+        """Return a directory on the disk that stores the images."""
         ...
 
     async def has(self, image: str) -> bool:
-        """Whether it is there, so that a pod starts without a pull. Raises `PullFailedError` if it can never be."""
+        """Whether a pod could start without pulling the image. Raises `PullFailedError` if that is never possible."""
         ...
 
     async def pull(self, image: str, login: Login | None) -> None:
-        """Fetch an image. Raises `PullFailedError`. If this is cancelled, what has come stays for the next try."""
+        """Fetch an image. Raises `PullFailedError`. After a cancellation, the data so far is kept for the next try."""
         ...
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
-        """Let go of what pulls left that ended halfway, of this agent or an earlier one, but of `wanted` images."""
+        """Free the data of unfinished pulls, including those of an earlier agent, except for the `wanted` images."""
         ...
 
 

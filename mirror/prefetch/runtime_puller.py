@@ -1,14 +1,15 @@
-"""Puts images into containerd layer by layer, and then has it pull and unpack them, as a kubelet would.
+"""Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it as a kubelet
+would.
 
-**By tag**, since a kubelet looks for an image under the name that the pod has. The pull finds the layers. It fetches
-what it lacks, and decides whether the image can be had, whatever became of the first step. Other namespaces than that
-of pods have no such pull: there the agent has the layers unpacked, and creates the image record.
+The pull is by tag, because a kubelet looks an image up under the name in the pod's spec. It finds the layers already
+there and fetches whatever is missing. Its result decides the job, even if writing the layers failed. Outside the
+`k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image record itself.
 
-All steps hold a *lease* with the image in its name: if they are cancelled, containerd keeps what has come, and the next
-pull resumes there. The lease is deleted when the pull has ended: while it stands, images that a kubelet deletes free
-nothing. If the agent dies, the next one finds the lease; if none comes, it expires.
+All steps run under a containerd *lease* that is named after the image. If they are cancelled, containerd keeps the
+data, and the next pull resumes from it. The lease is deleted when the pull ends, because otherwise a kubelet could not
+free space by deleting the image. If the agent dies, the next agent finds the lease, or it expires.
 
-It loads gRPC, so agents import it when they need it.
+This module loads gRPC, so agents import it only when they need it.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Unpacker
 
 NAMESPACE: Final = unpacking.PODS
-"""That of pods."""
+"""The containerd namespace of Kubernetes pods."""
 LEASE: Final = "skvaller-prefetch-"
-"""What the names of its leases begin with."""
+"""The prefix of the names of this module's leases."""
 IMAGE_LABEL: Final = "skvaller/image"
 LEASE_S: Final = 24 * 3600.0
 PULL_S_MAX: Final = LEASE_S / 2
-"""A pull whose lease ends breaks off, so an attempt takes at most half as long as a new lease lasts."""
+"""A pull breaks off when its lease expires, so an attempt may take at most half the lifetime of a new lease."""
 REASON_CHARACTERS_MAX: Final = 300
 DIRECTORIES_S: Final = 60.0
 """How long containerd's answer about its directories is cached."""
@@ -75,13 +76,13 @@ log = logging.getLogger("mirror.prefetch")
 
 
 class RuntimePuller:
-    """Works with the containerd that listens at `socket`; `content_dir` is where its content is seen, if not there.
+    """A `Puller` for the containerd at `socket`. `content_dir` overrides the content directory that containerd reports.
 
-    `client` is the agent's own. `runtime_pulls` is called before containerd is told to pull.
+    `runtime_pulls` is called before containerd is told to pull.
     """
 
     disk_factor = 3.0
-    """An estimate. The compressed layer stays beside the unpacked one: 2.7 was measured."""
+    """An estimate; 2.7 was measured. The compressed layer is kept as well as the unpacked one."""
     _lease_s = LEASE_S
 
     def __init__(
@@ -102,7 +103,7 @@ class RuntimePuller:
         self._directories_until = float("-inf")
 
     async def directory(self) -> Path:
-        """containerd's content directory or that of its snapshots, whichever is on the fuller disk."""
+        """Return containerd's content directory or its snapshot directory, whichever is on the fuller disk."""
         if time.monotonic() > self._directories_until:
             async with connect(self._socket) as containerd, self._unpacker() as unpacker:
                 content = self._content_dir or await containerd.content_directory()
@@ -111,7 +112,7 @@ class RuntimePuller:
         return await in_thread(lambda: max(self._directories, key=percent_used))
 
     async def has(self, image: str) -> bool:
-        """Whether a kubelet finds it, or in another namespace ctr."""
+        """Whether a kubelet would find the image, or `ctr` if the namespace is not `k8s.io`."""
         if self._namespace != NAMESPACE:
             async with connect(self._socket) as containerd:
                 return any(each.name == image for each in await containerd.images(self._namespace))
@@ -129,7 +130,7 @@ class RuntimePuller:
             try:
                 await self._pull(containerd, unpacker, image, login)
             except PullFailedError:
-                if not self.control.awaited.is_set():  # or the pod's pull continues with the finished layers
+                if not self.control.awaited.is_set():  # otherwise the pod's pull needs the finished layers
                     await containerd.delete_lease(self._namespace, lease, collect=True)
                 raise
             await containerd.delete_lease(self._namespace, lease)
@@ -140,7 +141,7 @@ class RuntimePuller:
             return
         try:
             await self._fetch(containerd, unpacker, image, login, runtime_unpacks=True)
-            await self.control.begin_unpacking()  # that is all that its pull has left to do
+            await self.control.begin_unpacking()  # the runtime's pull only has to unpack now
         except (PullFailedError, UnavailableError) as error:
             log.debug("%s: the runtime fetches what is missing: %s", image, error)
             self.control.idle.set()
@@ -165,8 +166,8 @@ class RuntimePuller:
     ) -> StoredImage:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
-        A runtime handler can have a snapshotter of its own, so the image is unpacked for those that the containers of
-        its repository use here. With `runtime_unpacks`, a pull follows that unpacks it for the default snapshotter.
+        A runtime handler can have its own snapshotter, so the image is unpacked for each snapshotter that containers of
+        the same repository use here. With `runtime_unpacks`, the default snapshotter is left to the pull that follows.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)
@@ -187,10 +188,10 @@ class RuntimePuller:
         except TimeoutError as error:
             raise UnavailableError(f"it was not complete after {self._lease_s / 120:.0f} minutes") from error
         except (SourceError, ImportError, OSError, ValueError) as error:
-            said = without_credentials(str(error))[:REASON_CHARACTERS_MAX]
+            message = without_credentials(str(error))[:REASON_CHARACTERS_MAX]
             if isinstance(error, UnavailableError) and not isinstance(error, unpacking.BadLayerError):
-                raise UnavailableError(said) from error  # the next attempt continues with what the lease holds
-            raise PullFailedError(said) from error
+                raise UnavailableError(message) from error  # the next attempt continues with what the lease holds
+            raise PullFailedError(message) from error
         return stored
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
@@ -219,15 +220,17 @@ class RuntimePuller:
 
 
 def lease_name(image: str) -> str:
-    """The name of the lease under which an image is pulled."""
+    """Return the name of the lease under which an image is pulled."""
     return LEASE + hashlib.sha256(image.encode()).hexdigest()[:16]
 
 
 def reason(text: str, *, has_login: bool) -> str:
-    """Why a pull failed, in a sentence; what is not known here is said in containerd's words."""
-    for pattern, words in _REASONS:
+    """Turn containerd's error text into a short message for the user. An unknown error keeps containerd's wording."""
+    for pattern, template in _REASONS:
         if re.search(pattern, text, re.IGNORECASE):
-            return words.format(" with the credentials of prefetch_auth_file" if has_login else " without credentials")
+            return template.format(
+                " with the credentials of prefetch_auth_file" if has_login else " without credentials"
+            )
     return without_credentials(text.rpartition('": ')[2] or text)[:REASON_CHARACTERS_MAX]
 
 
@@ -244,7 +247,7 @@ async def _record(unpacker: Unpacker, name: str, stored: StoredImage) -> None:
 
 
 def expiry(labels: Mapping[str, str]) -> float:
-    """When a lease with these labels expires, in Unix time; 0 if they do not say."""
+    """Return when a lease with these labels expires, in Unix time, or 0 if it has no valid expiry label."""
     try:
         return datetime.fromisoformat(labels[EXPIRES_LABEL]).timestamp()
     except (KeyError, ValueError):
@@ -252,7 +255,10 @@ def expiry(labels: Mapping[str, str]) -> float:
 
 
 async def _delete_name(containerd: Containerd, image: str, began_at: float) -> None:
-    """Delete the name that containerd 2.1 and later leave of an image for other platforms, if this pull made it."""
+    """Delete the image record that a pull for the wrong platform leaves behind in containerd 2.1 and later.
+
+    A record that is older than `began_at` is kept.
+    """
     for each in await containerd.images(NAMESPACE):
         if each.name == image and each.created_at.seconds >= int(began_at):
             await containerd.delete_image(NAMESPACE, image)

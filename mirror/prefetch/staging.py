@@ -1,12 +1,13 @@
-"""Stages images in containerd: their content and snapshots are there, but no image record is.
+"""Stages images in containerd: stores their content and snapshots, but creates no image record.
 
 A kubelet therefore does not find the image. It pulls with the pod's own credentials, and containerd skips every layer.
-That makes staging safe for private images, and for guesses: nothing is left when the lease ends.
+That makes staging safe for private images. It is also safe for wrong predictions, because nothing is left when the
+lease ends.
 
 A lease holds each staged image. It expires after `STAGED_S` even without an agent, and is replaced while the image is
-still needed. The leases are the only state, so the next agent continues with them.
+still needed. The leases are the only state, so a restarted agent continues with them.
 
-It loads gRPC, so agents import it when they need it.
+This module loads gRPC, so agents import it only when they need it.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Unpacker
 
 STAGED_LEASE: Final = "skvaller-staged-"
-"""What the names of the leases begin with."""
+"""The prefix of the names of the leases that hold staged images."""
 STAGED_S: Final = 3600.0
 
 
 class RuntimeStager(RuntimePuller):
-    """Stages images, which are named by digest.
+    """Stages images, which must be named by digest.
 
-    `is_needed` says of a staged image whether to keep it (True), release it (False) or let it expire (None).
+    `is_needed` returns whether to keep a staged image (True), release it (False) or let it expire (None).
     """
 
     _lease_s = STAGED_S  # an unfinished image stays no longer than a finished one
@@ -51,7 +52,7 @@ class RuntimeStager(RuntimePuller):
         self._is_needed = is_needed
 
     async def has(self, image: str) -> bool:
-        """Whether it is staged."""
+        """Whether the image is staged."""
         async with connect(self._socket) as containerd:
             return any(name == image for name, _ in (await self._staged(containerd)).values())
 
@@ -77,13 +78,13 @@ class RuntimeStager(RuntimePuller):
             return kept
 
     async def _hold(self, containerd: Containerd, unpacker: Unpacker, image: str, source: str) -> None:
-        """Make a new lease for what another one holds: the expiry of a lease cannot be changed."""
+        """Copy the lease `source` to a new one that lasts `STAGED_S`. The expiry of a lease cannot be changed."""
         lease = f"{STAGED_LEASE}{lease_name(image).removeprefix(LEASE)}-{time.time_ns()}"
         await containerd.create_passing_lease(self._namespace, lease, {IMAGE_LABEL: image}, time.time() + STAGED_S)
         await unpacker.copy_lease(source, lease)
 
     async def _staged(self, containerd: Containerd) -> dict[str, tuple[str, float]]:
-        """The image and the expiry of each lease."""
+        """Return the image and the expiry time of each staging lease, by lease name."""
         leases = await containerd.leases(self._namespace)
         return {
             lease: (labels.get(IMAGE_LABEL, ""), expiry(labels))

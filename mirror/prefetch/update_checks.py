@@ -31,15 +31,15 @@ VETTING_S_MAX: Final = 60.0
 """How long the runtime and the registry may take together. containerd allows each verifier 10 s."""
 LOOK_S: Final = 0.05
 PENDING_MAX: Final = 32
-"""Updates that are checked at the same time. Further ones are not announced."""
+"""The maximum number of updates that are checked at once. Further ones are dropped."""
 ACCEPTED_MAX: Final = 1024
-"""Images that are remembered as being in their repository, for the later steps of a rollout and for a rollback."""
+"""The maximum number of confirmed images that are remembered, for later steps of a rollout and for a rollback."""
 
 log = logging.getLogger("mirror.prefetch")
 
 
 class Vetting:
-    """Checks the updates that are submitted, while `run` runs."""
+    """Checks submitted updates in the background, while `run` is running."""
 
     def __init__(self, node: Node, registries: PublicImages) -> None:
         self._node = node
@@ -49,7 +49,7 @@ class Vetting:
         self._accepted: OrderedDict[tuple[Repository, Digest], None] = OrderedDict()
 
     def submit(self, update: Update, authorization: str | None) -> None:
-        """Have an update checked. `authorization` is the header with which the runtime asked for the new image."""
+        """Queue an update for checking. `authorization` is the header of the runtime's request for the new image."""
         if self._pending < PENDING_MAX:
             self._pending += 1
             self._submitted.put_nowait((update, authorization))
@@ -66,14 +66,14 @@ class Vetting:
         """Call `announce` with each update that passes, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task(self._vet(*await self._submitted.get(), announce))
+                tasks.create_task(self._check(*await self._submitted.get(), announce))
 
-    async def _vet(self, update: Update, authorization: str | None, announce: Callable[[Update], None]) -> None:
+    async def _check(self, update: Update, authorization: str | None, announce: Callable[[Update], None]) -> None:
         new = update.new
         repository, reference = parse_image_name(new.image)
         try:
             async with asyncio.timeout(VETTING_S_MAX):
-                # A container that runs the image proves more, and Docker's images need not be in the store.
+                # A confirmed update need not wait: a container runs the image, and Docker's may not be in the store.
                 while not (update.confirmed or self._node.holds(content_key(new.digest))):  # noqa: ASYNC110 (no event)
                     await asyncio.sleep(LOOK_S)
                 if isinstance(reference, Digest) and (repository, new.digest) not in self._accepted:

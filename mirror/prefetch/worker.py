@@ -1,17 +1,17 @@
-"""Runs the prefetch jobs of this node, one at a time, and never at a pod's expense.
+"""Runs the prefetch jobs of this node, one at a time, without delaying pods.
 
-For each image: nothing if it is there. Otherwise the disk must have free space, and no pod may be pulling. When one
-begins to, the job's downloads stop at once, and resume after the pods' pulls. A layer that is being unpacked is always
-finished (`mirror.prefetch.job_control`). An image that would take too many of the disk's bytes or inodes is given up:
-by an estimate when its manifest has come, or when the disk is seen to fill.
+A job whose image is already present ends at once. Otherwise it starts when the disk has free space and no pod is
+pulling. If a pod starts to pull, the job's downloads stop immediately and resume afterwards. A layer that is being
+unpacked is always finished (`mirror.prefetch.job_control`). A job fails if it would use too many of the disk's bytes or
+inodes. That is estimated when the manifest arrives, and checked while the disk fills.
 
-An image is *pulled* if an operator asked for it or if it is public. The rest, and all that is fetched for a rollout, is
-only *staged* (`mirror.prefetch.pullers.Stager`).
+An image is *pulled* if an operator requested it or if it is public. Other images, and all images of a rollout, are only
+*staged* (`mirror.prefetch.pullers.Stager`).
 
-No image blocks the queue: one whose download crawls takes turns with the others.
+A very slow download takes turns with the other jobs, so that it does not block the queue.
 
-What was fetched and is gone was deleted, by a kubelet most likely. Unless a command asks for it, it is not fetched
-again for `DELETED_S`: a disk that is full, or `imageMaximumGCAge`, would delete it again.
+If a prefetched image disappears, most likely a kubelet deleted it. Jobs for configured images and for copies do not
+fetch it again within `DELETED_S`, because a full disk or `imageMaximumGCAge` would only delete it again.
 """
 
 from __future__ import annotations
@@ -47,75 +47,85 @@ if TYPE_CHECKING:
     from mirror.prefetch.pullers import Puller, Stager
 
 START_S: Final = 20.0
-"""When an agent without wishes looks whether an earlier one left something. By then the configured images are wished
-for (`mirror.prefetch.configured.START_S`), whose pulls go on with it."""
+"""How long an agent without jobs waits before it cleans up after an earlier agent. By then the configured images have
+their jobs (`mirror.prefetch.configured.START_S`), which reuse the partial downloads.
+"""
 LOOK_S: Final = 0.5
-"""How often the progress of a pull is looked at."""
+"""How often the progress of a pull is measured."""
 DISK_S: Final = 0.1
 """How often the disks are checked during a pull: the unpacked size of a layer is not known beforehand."""
 AGAIN_S: Final = 5.0
-"""The pause when the runtime does not answer."""
+"""The pause before a retry when the runtime or the image's source is unavailable."""
 TRIES_MAX: Final = 12
-"""So often an image is tried in a row while the runtime does not answer; then it has failed."""
+"""A job fails after this many such attempts in a row."""
 TURN_S: Final = 10.0
 SLOW_S: Final = 60.0
-"""A download that needs more than `SLOW_S` after a turn lets other images go first. Each of its turns is twice as long
-as the one before."""
+"""A download that has run for `TURN_S` and still needs more than `SLOW_S` lets other jobs go first. Each of its turns
+is twice as long as the previous one.
+"""
 PUBLIC_S_MAX: Final = 3.0
 REGISTRY_AWAY_S: Final = 60.0
-"""A registry that does not say within `PUBLIC_S_MAX` whether an image is public is not asked again for so long."""
+"""How long a registry is skipped after it failed to report within `PUBLIC_S_MAX` whether an image is public."""
 EXPIRE_S: Final = 10.0
 """How often staged images are checked, while there are any."""
 STAGED_MARGIN_PERCENT: Final = 5
-"""Staged images are released when the disk is so much fuller than the limit: a kubelet cannot delete them."""
+"""Staged images are released when disk usage exceeds the limit by this margin, because a kubelet cannot delete them."""
 
 LEAVING_S: Final = 1.0
 LEAVING_STEPS: Final = 100
-"""How long the runtime may take to close its connections after its pull was cancelled; it needs some milliseconds."""
+"""How long the runtime may take to close its connections after its pull was cancelled. It usually takes
+milliseconds.
+"""
 PAUSED_LOOK_S: Final = 0.05
 """How often a paused job checks whether the pods' pulls are over."""
 DELETED_S: Final = 12 * 3600.0
-"""How long what was deleted is left alone."""
+"""The minimum time between two fetches of an image that was deleted after the first."""
 
 log = logging.getLogger("mirror.prefetch")
 
 
 class Observer(Protocol):
-    """Counts what becomes of wishes."""
+    """Counts the results of prefetch jobs."""
 
     def ended(self, result: str, size: int) -> None:
-        """An image is `present`, `pulled` (with `size` bytes), `refused`, there is no room for it (`disk`),
-        or it was `deleted` after an earlier pull."""
+        """Count a finished job.
+
+        `result` is `present`, `pulled` (with `size` bytes), `refused`, `disk` (too little free space), or `deleted`
+        (the image was deleted after an earlier pull).
+        """
         ...
 
     def gave_way(self) -> None:
-        """A pull was paused or cancelled for a pod's."""
+        """Count a job that was paused or cancelled for a pod's pull."""
         ...
 
 
 class Limits(Protocol):
-    """The settings in force."""
+    """The settings that the worker reads."""
 
     @property
     def prefetch_disk_percent_max(self) -> int:
-        """How full the disk may get."""
+        """The disk usage, in percent, at which prefetching stops."""
         ...
 
     @property
     def prefetch_auth_file(self) -> Path | None:
-        """Where credentials are."""
+        """The Docker `config.json` with credentials for private images."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What the worker looks at. `limits` are as they are now.
+    """The worker's dependencies.
 
-    `check_public` raises `mirror.core.errors.SourceError` for an image that the registry does not give to anyone.
-    Without `mirroring` every node would go to the registry by itself. `end_unread` stops the agent from fetching
-    objects of a registry that nobody reads any more. Without `open_stager`, only images that can be pulled are fetched.
-    `check_rules` raises `mirror.core.errors.SourceError` for an image that must not even be staged. `is_pushed` says
-    whether an image's name is a pushed tag.
+    - `limits` returns the current settings.
+    - `check_public` raises `mirror.core.errors.SourceError` for an image that is not public.
+    - `mirroring` returns whether the mirror is switched on. Jobs need it, or every node would go to the registry
+      itself.
+    - `end_unread` stops the agent's downloads of the given objects if they have no reader left.
+    - `open_stager` creates the stager. Without it, only images that can be pulled are fetched.
+    - `check_rules` raises `mirror.core.errors.SourceError` for an image that must not even be staged.
+    - `is_pushed` returns whether an image's name is a pushed tag.
     """
 
     pods: PodPulls
@@ -131,16 +141,16 @@ class Surroundings:
     is_pushed: Callable[[str], bool] = lambda _image: False
 
 
-class _GaveWayError(Exception):
-    """A pod pulls."""
+class _PreemptedError(Exception):
+    """The job stopped because a pod is pulling an image."""
 
 
 class _TooSlowError(Exception):
-    """The download crawls, and other images wait."""
+    """The download is very slow, and other jobs are waiting."""
 
 
 class _DeletedError(Exception):
-    """It was fetched some hours ago, and is gone; `again_s` says when it may be fetched again."""
+    """The image was fetched recently and has been deleted since. It may be fetched again in `again_s`."""
 
     def __init__(self, ago_s: float) -> None:
         super().__init__(f"it was deleted within {ago_s / 60:.0f} minutes after it was fetched")
@@ -148,38 +158,38 @@ class _DeletedError(Exception):
 
 
 class Worker:
-    """`open_puller` gives what fetches images; it is called when there is something to do."""
+    """Runs the jobs of a queue. `open_puller` is called at the first job or after `START_S`, to keep startup fast."""
 
     def __init__(
         self, wishes: Wishes, open_puller: Callable[[], Awaitable[Puller]], surroundings: Surroundings
     ) -> None:
         self._wishes = wishes
         self._open_puller = open_puller
-        self._around = surroundings
+        self._dependencies = surroundings
         self._woken = asyncio.Event()
         self._tries = Counter[str]()
         self._stager: Stager | None = None
         self._expire_at = 0.0
-        self._away_until: dict[str, float] = {}
+        self._skipped_until: dict[str, float] = {}
         self._fetched_at: dict[str, float] = {}
         self._unfinished: set[str] = set()
         wishes.woken = self._woken.set
 
     async def run(self) -> None:
-        """Work until cancelled. What is being pulled then goes on under the next agent, if that wants it too."""
-        with suppress(TimeoutError):  # what it loads need not hold up an agent that starts
+        """Run jobs until cancelled. The next agent resumes an interrupted pull if it has a job for the same image."""
+        with suppress(TimeoutError):  # loading the puller would slow down the agent's start
             await asyncio.wait_for(self._woken.wait(), START_S)
         puller = await self._open()
-        tidy = False
+        is_clean = False
         while True:
             self._woken.clear()
             await self._expire()
             if status := self._wishes.next():
-                tidy = False
+                is_clean = False
                 await self._try(puller, status)
                 continue
-            tidy = tidy or await self._tidy(puller)
-            pause = min(self._expire_at - time.monotonic(), math.inf if tidy else AGAIN_S)
+            is_clean = is_clean or await self._clean_up(puller)
+            pause = min(self._expire_at - time.monotonic(), math.inf if is_clean else AGAIN_S)
             if (again_s := self._wishes.next_in_s()) is not None:
                 pause = min(pause, again_s)
             with suppress(TimeoutError):
@@ -188,15 +198,15 @@ class Worker:
     async def _open(self) -> Puller:
         while True:
             try:
-                self._stager = await self._around.open_stager() if self._around.open_stager else None
+                self._stager = await self._dependencies.open_stager() if self._dependencies.open_stager else None
                 return await self._open_puller()
-            except (ImportError, OSError) as error:  # no file descriptor is left to load it with, say
+            except (ImportError, OSError) as error:  # for example, no file descriptor is left for the import
                 log.warning("nothing can be prefetched now: %s", error)
                 await asyncio.sleep(AGAIN_S)
 
-    async def _tidy(self, puller: Puller) -> bool:
-        """Free what unfinished pulls left, unless they will resume or a pod needs it. Returns whether that is done."""
-        pods = self._around.pods
+    async def _clean_up(self, puller: Puller) -> bool:
+        """Free the data of unfinished pulls that no job or pod needs. Returns False if this must be repeated later."""
+        pods = self._dependencies.pods
         self._unfinished = {name for name in self._unfinished if pods.taken_over_s(*parse_image_name(name))}
         waiting = [each for each in self._wishes.all() if not each.ended]
         wanted = [name for each in waiting for name in (each.image, _by_digest(each)) if name]
@@ -214,26 +224,26 @@ class Worker:
         self._expire_at = math.inf
         if self._stager is None:
             return
-        most = self._around.limits().prefetch_disk_percent_max + STAGED_MARGIN_PERCENT
+        percent_max = self._dependencies.limits().prefetch_disk_percent_max + STAGED_MARGIN_PERCENT
         with suppress(UnavailableError):
             if not await self._stager.expire(disk_full=False):
                 return
             disk = await _measure(self._stager)
-            left = self._around.guard.available(disk)
-            if percent_used(disk) >= most or min(left.bytes, left.inodes) < 0:
+            left = self._dependencies.guard.available(disk)
+            if percent_used(disk) >= percent_max or min(left.bytes, left.inodes) < 0:
                 await self._stager.expire(disk_full=True)
         self._expire_at = time.monotonic() + EXPIRE_S
 
     async def _try(self, puller: Puller, status: Status) -> None:
-        """Do what can be done now for an image."""
+        """Make one attempt at a job, and record the result in the queue."""
         image = status.image
         try:
-            await self._fulfil(puller, status)
+            await self._run_job(puller, status)
         except _TooSlowError:
             self._wishes.yields(image)
         except NoSpaceError as error:
             self._fail(image, str(error), "disk")
-            await self._tidy(puller)
+            await self._clean_up(puller)
         except _DeletedError as error:
             self._fail(image, str(error), "deleted", error.again_s)
         except PullFailedError as error:
@@ -245,40 +255,43 @@ class Worker:
                 return
             self._fail(image, str(error), "refused")
         except Exception as error:
-            # Whatever an image has that was not thought of: it must not end the agent, at each start anew.
+            # An unexpected error must not crash the agent, or the same image would crash it again after each restart.
             log.exception("%s cannot be prefetched", image)
             self._fail(image, f"it failed unexpectedly ({type(error).__name__}): see the agent's log", "refused")
         del self._tries[image]
 
     async def _stop_fetching(self, image: str) -> None:
-        """The agent would go on for some seconds, at the pod's expense: a client that leaves often comes back."""
+        """Stop the agent's downloads for a cancelled job, so that they do not slow down the pod.
+
+        The agent would otherwise continue them for some seconds, because a client that disconnects often comes back.
+        """
         registry = parse_image_name(image)[0].registry
         for _ in range(LEAVING_STEPS):
-            self._around.end_unread(registry, self._around.arrivals.objects)
+            self._dependencies.end_unread(registry, self._dependencies.arrivals.objects)
             await asyncio.sleep(LEAVING_S / LEAVING_STEPS)
 
     def _fail(self, image: str, reason: str, result: str, again_s: float | None = None) -> None:
         status = self._wishes.get(image)
-        asked_for = status is None or status.with_credentials  # the others are private more often than not
+        asked_for = status is None or status.with_credentials  # automatic jobs often meet private images
         log.log(logging.WARNING if asked_for else logging.INFO, "%s is not prefetched: %s", image, reason)
         self._wishes.fails(image, reason, again_s)
-        self._around.observer.ended(result, 0)
+        self._dependencies.observer.ended(result, 0)
 
-    async def _fulfil(self, puller: Puller, status: Status) -> None:
-        image, pods = status.image, self._around.pods
+    async def _run_job(self, puller: Puller, status: Status) -> None:
+        image, pods = status.image, self._dependencies.pods
         if not self._may_have_moved(status) and await puller.has(image):
-            self._is_present(image)
+            self._end_as_present(image)
             return
-        if not self._around.mirroring():
+        if not self._dependencies.mirroring():
             raise UnavailableError("mirroring is switched off")
         self._check_deleted(status)
-        self._check_room(await _measure(puller))
+        self._check_space(await _measure(puller))
         if pause := pods.quiet_in_s(resumable=True):
             await self._wait_for_pods(image, pause)
             return
         puller, name = await self._choose(puller, status)
         if puller is self._stager and await puller.has(name):
-            self._is_present(image)
+            self._end_as_present(image)
         elif pause := pods.taken_over_s(*parse_image_name(name)):
             self._wishes.waits(image, "a pod pulls this image", pause)
         elif pause := pods.quiet_in_s(resumable=isinstance(puller, Resumable)):
@@ -288,28 +301,28 @@ class Worker:
 
     def _may_have_moved(self, status: Status) -> bool:
         """Whether a command names a pushed tag. Builds reuse those, and a pull of an unchanged one costs nothing."""
-        return Source.COMMAND in status.sources and self._around.is_pushed(status.image)
+        return Source.COMMAND in status.sources and self._dependencies.is_pushed(status.image)
 
     async def _wait_for_pods(self, image: str, seconds: float) -> None:
         self._wishes.waits(image, "a pod pulls an image")
-        with suppress(TimeoutError):  # a command may come, whose image is there
+        with suppress(TimeoutError):  # wake up for a new job, whose image may be present
             await asyncio.wait_for(self._woken.wait(), seconds)
 
-    def _is_present(self, image: str) -> None:
+    def _end_as_present(self, image: str) -> None:
         self._wishes.ends(image)
-        self._around.observer.ended("present", 0)
+        self._dependencies.observer.ended("present", 0)
 
     async def _choose(self, puller: Puller, status: Status) -> tuple[Puller, str]:
-        """What fetches an image, and by which name: the puller, or the stager by digest."""
+        """Return the puller with the image's name, or the stager with its name by digest."""
         if status.with_credentials:
             return puller, status.image
         repository, reference = parse_image_name(status.image)
         pinned = _by_digest(status)
         try:
             if self._stager is None or pinned is None:
-                await self._around.check_public(repository, reference)
+                await self._dependencies.check_public(repository, reference)
                 return puller, status.image
-            self._around.check_rules(repository, reference)
+            self._dependencies.check_rules(repository, reference)
         except UnavailableError:
             raise
         except SourceError as error:
@@ -319,22 +332,22 @@ class Worker:
         return self._stager, pinned
 
     async def _is_public(self, repository: Repository, reference: Reference) -> bool:
-        """Whether the registry says, and soon, that anyone may pull an image."""
+        """Whether the registry confirms within `PUBLIC_S_MAX` that anonymous clients may pull an image."""
         now = time.monotonic()
-        self._away_until = {registry: until for registry, until in self._away_until.items() if until > now}
-        if repository.registry in self._away_until:
+        self._skipped_until = {registry: until for registry, until in self._skipped_until.items() if until > now}
+        if repository.registry in self._skipped_until:
             return False
         try:
-            await asyncio.wait_for(self._around.check_public(repository, reference), PUBLIC_S_MAX)
+            await asyncio.wait_for(self._dependencies.check_public(repository, reference), PUBLIC_S_MAX)
         except (UnavailableError, TimeoutError):
-            self._away_until[repository.registry] = now + REGISTRY_AWAY_S
+            self._skipped_until[repository.registry] = now + REGISTRY_AWAY_S
             return False
         except SourceError:
             return False
         return True
 
     async def _fetch(self, puller: Puller, status: Status, name: str) -> None:
-        image, pods, staged = status.image, self._around.pods, puller is self._stager
+        image, pods, staged = status.image, self._dependencies.pods, puller is self._stager
         repository, reference = parse_image_name(name)
         self._wishes.pulls(image)
         began_at = time.monotonic()
@@ -345,17 +358,17 @@ class Worker:
         self._unfinished.add(name)
 
         async def pull() -> None:
-            file = self._around.limits().prefetch_auth_file if status.with_credentials else None
+            file = self._dependencies.limits().prefetch_auth_file if status.with_credentials else None
             await puller.pull(name, await in_thread(find_login, file, repository))
 
         pulling = asyncio.create_task(pull())
         guards = [
-            asyncio.create_task(self._give_way(image, control)),
+            asyncio.create_task(self._yield_to_pods(image, control)),
             asyncio.create_task(self._guard_disk(puller, control)),
         ]
         try:
             size = await self._watch(puller, status, name, control, pull=pulling, guards=guards)
-        except _GaveWayError:
+        except _PreemptedError:
             pods.end()
             pulling.cancel()
             self._wishes.waits(image, "a pod pulls an image")
@@ -375,7 +388,7 @@ class Worker:
         seconds = time.monotonic() - began_at
         log.info("%s was %s in %.1f s", image, "staged" if staged else "prefetched", seconds)
         self._wishes.ends(image, seconds=seconds)
-        self._around.observer.ended("pulled", size)
+        self._dependencies.observer.ended("pulled", size)
 
     async def _watch(
         self,
@@ -387,55 +400,55 @@ class Worker:
         pull: asyncio.Task[None],
         guards: Collection[asyncio.Task[NoReturn]],
     ) -> int:
-        """Follow a pull to its end; returns the image's size in bytes. Raises why it is not to go on."""
-        turn, size = _Turn(TURN_S * 2**status.turns), 0
+        """Track a pull until it ends, and return the image's size in bytes. Raises if the job must stop early."""
+        time_slice, size = _TimeSlice(TURN_S * 2**status.turns), 0
         while not pull.done():
             await asyncio.wait([pull, *guards], timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
             for guard in guards:
                 if guard.done() and not pull.done():
                     await guard
-            if arrived := await self._around.arrivals.look(*parse_image_name(name)):
+            if arrived := await self._dependencies.arrivals.look(*parse_image_name(name)):
                 self._wishes.progress(status.image, *arrived)
                 if not size and not pull.done() and not control.awaited.is_set():
-                    self._check_room(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
+                    self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
                 size = arrived.total
             waiting = self._wishes.next()
             may_stop = control.idle.is_set() and not pull.done()
-            if turn.crawls(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
+            if time_slice.is_too_slow(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
                 raise _TooSlowError
         await pull
         return size
 
-    async def _give_way(self, image: str, control: JobControl) -> NoReturn:
-        """Pause the job while pods pull. Raises `_GaveWayError` as soon as the job would lose nothing by ending."""
-        pods, registry = self._around.pods, parse_image_name(image)[0].registry
+    async def _yield_to_pods(self, image: str, control: JobControl) -> NoReturn:
+        """Pause the job while pods pull. Raises `_PreemptedError` as soon as the job can stop without losing work."""
+        pods, registry = self._dependencies.pods, parse_image_name(image)[0].registry
         while True:
             await pods.came.wait()
             log.info("%s: prefetching gives way to a pod's pull", image)
-            self._around.observer.gave_way()
+            self._dependencies.observer.gave_way()
             while not control.idle.is_set() and (control.awaited.is_set() or pods.quiet_in_s(resumable=True)):
                 control.pause()
                 if not control.awaited.is_set():
-                    self._around.end_unread(registry, self._around.arrivals.objects)
+                    self._dependencies.end_unread(registry, self._dependencies.arrivals.objects)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(control.idle.wait(), PAUSED_LOOK_S)
             if control.idle.is_set():
                 control.pause()
-                raise _GaveWayError
+                raise _PreemptedError
             pods.came.clear()
             control.resume()
 
     async def _guard_disk(self, puller: Puller, control: JobControl) -> NoReturn:
-        """Raise `NoSpaceError` shortly before the disk reaches a limit at the rate at which it fills."""
+        """Raise `NoSpaceError` shortly before the disk, at its current rate of filling, would reach a limit."""
         disk = await _measure(puller)
         while True:
             await asyncio.sleep(DISK_S)
             before, disk = disk, await _measure(puller)
             if disk.device != before.device:  # another disk of the runtime has become the fuller one
                 before = disk
-            if not control.awaited.is_set():  # or the pod would write the same files again
+            if not control.awaited.is_set():  # otherwise the pod would only write the same files again
                 size, inodes = before.free.bytes - disk.free.bytes, before.free.inodes - disk.free.inodes
-                self._check_room(disk, 2 * max(0, size), 2 * max(0, inodes))
+                self._check_space(disk, 2 * max(0, size), 2 * max(0, inodes))
 
     def _check_deleted(self, status: Status) -> None:
         now = time.monotonic()
@@ -443,25 +456,28 @@ class Worker:
         if status.image in self._fetched_at and status.sources <= {Source.CONFIGURED, Source.COPIES}:
             raise _DeletedError(now - self._fetched_at[status.image])
 
-    def _check_room(self, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
-        """Raises `NoSpaceError`."""
-        most, used = self._around.limits().prefetch_disk_percent_max, percent_used(disk, more_bytes, more_inodes)
-        if used >= most:
+    def _check_space(self, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
+        """Raise `NoSpaceError` if the additional bytes and inodes would exceed a limit of the disk."""
+        percent_max, used = (
+            self._dependencies.limits().prefetch_disk_percent_max,
+            percent_used(disk, more_bytes, more_inodes),
+        )
+        if used >= percent_max:
             verb = "would be" if more_bytes or more_inodes else "is"
-            raise NoSpaceError(f"the disk {verb} {used:.0f} % full, and prefetch_disk_percent_max is {most}")
-        self._around.guard.check(disk, more_bytes, more_inodes)
+            raise NoSpaceError(f"the disk {verb} {used:.0f} % full, and prefetch_disk_percent_max is {percent_max}")
+        self._dependencies.guard.check(disk, more_bytes, more_inodes)
 
 
-class _Turn:
-    """One stretch of a download, which may last `seconds` however slow it is."""
+class _TimeSlice:
+    """The time slice of a download. It may run for `seconds`, however slow it is."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
         self._began_at = time.monotonic()
         self._done_before: int | None = None
 
-    def crawls(self, arrived: Arrived | None) -> bool:
-        """Whether the time is up and the end of the download is far."""
+    def is_too_slow(self, arrived: Arrived | None) -> bool:
+        """Whether the time slice is over and, at its rate so far, the download needs more than `SLOW_S` to finish."""
         if arrived and self._done_before is None:
             self._done_before = arrived.done
         seconds = time.monotonic() - self._began_at
@@ -472,7 +488,7 @@ class _Turn:
 
 
 def _by_digest(status: Status) -> str | None:
-    """The name under which an image is staged; None if its digest is not known."""
+    """Return the name under which an image is staged, or None if its digest is unknown."""
     repository, reference = parse_image_name(status.image)
     digest = reference if isinstance(reference, Digest) else status.digest
     return f"{repository}@{digest}" if digest else None
