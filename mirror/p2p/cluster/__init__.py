@@ -1,1 +1,4 @@
-"""Who is in the cluster, who holds what, and what the nodes know of tags."""
+"""The mirror's view of the gossiped index: the members, the objects that each holds, and what they know about tags.
+
+Read `index.py` first. `keys.py` defines everything that the mirror stores in the index.
+"""

@@ -1,9 +1,10 @@
-"""Which of this node's elements the cluster is told, when its store has more than fit into the index.
+"""Chooses which keys this node advertises when its store has more than the index allows for one member.
 
-Tags come first, each with its manifest. Of all other objects the latest count: an image that has just arrived is the
-one that the next nodes ask for. What is left out comes back as soon as there is room.
+Tags come first, each with its manifest. Other objects follow from newest to oldest, because other nodes are most likely
+to request an image that has just arrived. An omitted key is advertised again as soon as it fits.
 
-Nothing here does I/O. `changes` looks only at what changed while all fits, else at everything: some milliseconds.
+This module does no I/O. While all keys fit, `changes` only examines the changed ones. Otherwise it examines all of
+them, which takes a few milliseconds.
 """
 
 from __future__ import annotations
@@ -19,78 +20,81 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - 1 - USES_MAX - len(UseWord)
-"""The others have their place beside the store's: what a node says of tags that it verified, of the kill switch, and of
-the images that its containers use."""
+"""The limit for the store's keys. The rest of a member's quota is reserved for verified tags, the kill switch, and the
+images that its containers use.
+"""
 
 
 class Advertised:
-    """The elements of a store, and those among them that the cluster is told."""
+    """Tracks all keys of a store, and the subset that is advertised to the cluster."""
 
     def __init__(self, elements_max: int = ELEMENTS_MAX) -> None:
         self._elements_max = elements_max
-        self._content: dict[bytes, None] = {}  # the latest comes last
-        self._tags: dict[bytes, bytes] = {}  # with the elements of their manifests
-        self._told: dict[bytes, None] = {}
+        self._content: dict[bytes, None] = {}  # newest last
+        self._tags: dict[bytes, bytes] = {}  # tag key -> content key of its manifest
+        self._published: dict[bytes, None] = {}
         self._changed: dict[bytes, None] = {}
 
     @property
     def left_out(self) -> int:
-        """How many elements there was no room for."""
-        return len(self._content) + len(self._tags) - len(self._told)
+        """The number of keys that are not advertised because of the limit."""
+        return len(self._content) + len(self._tags) - len(self._published)
 
     def has(self, key: bytes) -> bool:
-        """Whether the store has an object, be it left out or not."""
+        """Whether the store has an object, even if it is not advertised."""
         return key in self._content
 
     def add(self, key: bytes) -> None:
-        """The store has an object."""
+        """Record that the store has an object."""
         self._content[key] = None
         self._changed[key] = None
 
     def remove(self, key: bytes) -> None:
-        """The store does not have it any more."""
+        """Record that an object was removed from the store."""
         self._content.pop(key, None)
         self._changed[key] = None
 
     def add_tag(self, key: bytes, manifest: bytes) -> None:
-        """The store has a tag; `manifest` is the element of what it means."""
+        """Record that the store has a tag. `manifest` is the content key of the manifest that it points to."""
         self._tags[key] = manifest
         self._changed[key] = None
 
     def remove_tag(self, key: bytes) -> None:
-        """The store does not know the tag any more."""
+        """Record that a tag was removed from the store."""
         del self._tags[key]
         self._changed[key] = None
 
     def changes(self) -> tuple[list[bytes], list[bytes]]:
-        """What to withdraw, and then what to add, since this was asked last."""
+        """Return the keys to withdraw and the keys to add, since the last call."""
         changed, self._changed = self._changed, {}
         if not changed:
             return [], []
-        if self._told and len(self._told) + len(changed) < self._elements_max:
-            return self._follow(changed)
-        before, self._told = self._told, {}
-        for key in self._by_use():
-            if len(self._told) == self._elements_max:
+        if self._published and len(self._published) + len(changed) < self._elements_max:
+            return self._incremental_changes(changed)
+        before, self._published = self._published, {}
+        for key in self._by_priority():
+            if len(self._published) == self._elements_max:
                 break
-            self._told[key] = None
-        return [key for key in before if key not in self._told], [key for key in self._told if key not in before]
+            self._published[key] = None
+        return [key for key in before if key not in self._published], [
+            key for key in self._published if key not in before
+        ]
 
-    def _follow(self, changed: dict[bytes, None]) -> tuple[list[bytes], list[bytes]]:
-        """The same where nothing was left out, and nothing will be."""
+    def _incremental_changes(self, changed: dict[bytes, None]) -> tuple[list[bytes], list[bytes]]:
+        """The fast path of `changes`, for when all keys fit both before and after the change."""
         withdrawn, new = [], []
         for key in changed:
             is_there = key in self._content or key in self._tags
-            if is_there and key not in self._told:
-                self._told[key] = None
+            if is_there and key not in self._published:
+                self._published[key] = None
                 new.append(key)
-            elif not is_there and key in self._told:
-                del self._told[key]
+            elif not is_there and key in self._published:
+                del self._published[key]
                 withdrawn.append(key)
         return withdrawn, new
 
-    def _by_use(self) -> Iterator[bytes]:
-        """All elements, the most useful first; some of them twice."""
+    def _by_priority(self) -> Iterator[bytes]:
+        """Yield all keys, the most useful first. Manifests of tags are yielded more than once."""
         for tag, manifest in reversed(self._tags.items()):
             yield tag
             if manifest in self._content:

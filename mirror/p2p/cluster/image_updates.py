@@ -1,7 +1,7 @@
-"""What nodes tell each other of a rollout: containers are moving from one image to another of the same repository.
+"""Announces rollouts through gossip: containers are moving from one image to another of the same repository.
 
-The element is `R<1 or 0><algorithm><digest of the old image><the new image, as a use>`; see `mirror.p2p.cluster.keys`.
-All are in one group. Agents of earlier releases pass them on without reading them.
+The key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`; see `mirror.p2p.cluster.keys`. All
+these keys are in one group. Agents of earlier releases forward them without reading them.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 ANNOUNCED_S: Final = 60.0
-"""How long an update stays in the shared set."""
+"""How long an update stays in the index."""
 ANNOUNCED_MAX: Final = 16
-"""Updates that one node announces at the same time. The oldest is withdrawn first."""
+"""The maximum number of updates that one node announces at once. The oldest is withdrawn first."""
 
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """Containers move from the `old` image to the `new` one.
+    """A change of containers from the `old` image to the `new` one.
 
-    It is `confirmed` when a node has replaced the one by the other. Before, a node has only begun to pull the new one.
+    It is `confirmed` once a node has replaced the old image. Until then, a node has only begun to pull the new one.
     """
 
     old: Digest
@@ -36,14 +36,14 @@ class Update:
 
     @property
     def key(self) -> bytes:
-        """The element's bytes."""
+        """The update's key in the index."""
         return UPDATE_GROUP + (b"1" if self.confirmed else b"0") + content_key(self.old) + self.new.key
 
     @classmethod
-    @lru_cache(256)  # the same few elements are read at every poll
+    @lru_cache(256)  # the same few keys are read at every poll
     def parse(cls, key: bytes) -> Update | None:
-        """Read an element; None for one that is no update. (Any member can send anything.)"""
-        for length in (33, 65):  # of a content key with SHA-256 or SHA-512
+        """Parse a key. Returns None if it is not a valid update, since a member can send any bytes."""
+        for length in (33, 65):  # the length of a content key with SHA-256 or SHA-512
             old, new = Use.parse(USE_GROUP + key[2 : 2 + length] + b"localhost/any"), Use.parse(key[2 + length :])
             if old and new and (update := cls(old.digest, new, key[1:2] == b"1")).key == key:
                 return update
@@ -51,28 +51,28 @@ class Update:
 
 
 class ClusterUpdates:
-    """The updates that this node announces, and those that it hears of. Times are seconds, of whatever start."""
+    """Announces this node's updates and reads those of other members. `now` is in monotonic seconds."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._until: dict[bytes, float] = {}
 
     def announce(self, update: Update, now: float) -> None:
-        """Tell all members of an update."""
+        """Announce an update to all members for `ANNOUNCED_S`."""
         if self._until.pop(update.key, None) is None:
             self._node.add(update.key)
         self._until[update.key] = now + ANNOUNCED_S
         self.withdraw_old(now)
 
     def withdraw_old(self, now: float) -> None:
-        """Withdraw what was announced long ago."""
+        """Withdraw the announcements that have expired or exceed `ANNOUNCED_MAX`."""
         for key, until in list(self._until.items()):
             if until <= now or len(self._until) > ANNOUNCED_MAX:
                 del self._until[key]
                 self._node.remove(key)
 
     def heard(self) -> list[Update]:
-        """What other members of this node's platform announce. Those of other platforms have other layers."""
+        """Return the updates of other members on this node's platform. Other platforms have different layers."""
         here = self._node.me.attributes.get(PLATFORM)
         return [
             update

@@ -1,7 +1,8 @@
-"""What nodes tell each other of the images that their containers use.
+"""Shares through gossip which images each node's containers use.
 
-Nobody tells anything until a member wants to know: most clusters do without, and then it costs nothing. Who tells says
-so (`UseWord.TOLD`), since a node that uses nothing, and an agent of an earlier release, name no image either.
+Nodes advertise their images only while some member needs them (`UseWord.WANTED`), so most clusters pay nothing. A node
+that advertises also sets `UseWord.TOLD`. That distinguishes a node without containers from one that does not advertise,
+such as an agent of an earlier release.
 """
 
 from __future__ import annotations
@@ -18,47 +19,47 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 PLATFORM: Final = "platform"
-"""The attribute of a member's record that tells which images it runs, such as linux/amd64."""
+"""The member attribute with the platform of the images that the node runs, such as linux/amd64."""
 USES_MAX: Final = 256
-"""A node names so many images; the last ones by name are left out."""
+"""The maximum number of images that a node advertises. Those that sort last by name are omitted."""
 MEMBERS_MAX: Final = 10_000
 
 
 class ClusterUses:
-    """What this node hears from the others, and tells them."""
+    """Advertises this node's images in use, and reads those of other members."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._told: frozenset[bytes] = frozenset()
-        self._said: frozenset[UseWord] = frozenset()
+        self._advertised: frozenset[bytes] = frozenset()
+        self._flags: frozenset[UseWord] = frozenset()
 
     @property
     def wanted(self) -> bool:
-        """Whether any member, be it this one, wants to know what images are in use."""
-        return UseWord.WANTED in self._said or bool(self._node.holders(UseWord.WANTED.value, 1))
+        """Whether any member, including this one, needs to know which images are in use."""
+        return UseWord.WANTED in self._flags or bool(self._node.holders(UseWord.WANTED.value, 1))
 
     def say(self, *words: UseWord) -> None:
-        """Say just this of what the node does, and not that it has told its images: `tell` does so."""
-        said = frozenset(words)
+        """Advertise exactly these flags. `UseWord.TOLD` is ignored here, because `tell` manages it."""
+        flags = frozenset(words)
         for word in UseWord:
-            if word is not UseWord.TOLD and word in said - self._said:
+            if word is not UseWord.TOLD and word in flags - self._flags:
                 self._node.add(word.value)
-            elif word is not UseWord.TOLD and word in self._said - said:
+            elif word is not UseWord.TOLD and word in self._flags - flags:
                 self._node.remove(word.value)
-        self._said = said
+        self._flags = flags
 
     def tell(self, uses: Collection[Use] | None) -> None:
-        """Name the images that this node uses; None withdraws all that it told."""
+        """Advertise the images that this node uses. None withdraws them, together with `UseWord.TOLD`."""
         keys = frozenset(
             [UseWord.TOLD.value, *(use.key for use in sorted(uses)[:USES_MAX])] if uses is not None else []
         )
-        for key in sorted(self._told - keys):
+        for key in sorted(self._advertised - keys):
             self._node.remove(key)
-        self._node.add_all(sorted(keys - self._told))
-        self._told = keys
+        self._node.add_all(sorted(keys - self._advertised))
+        self._advertised = keys
 
     def used(self) -> dict[Use, list[Member]]:
-        """Each image that visible members use, with these; without this node."""
+        """Return each image that other visible members use, with those members."""
         found = {}
         for key in self._node.keys_in_group(USE_GROUP):
             if (use := Use.parse(key)) and (users := self._node.holders(key, MEMBERS_MAX)):
@@ -66,7 +67,7 @@ class ClusterUses:
         return found
 
     def count_users(self, repository: Repository) -> dict[Use, int]:
-        """For each image of a repository, how many other members of this node's platform use it."""
+        """Return, for each image of a repository, how many other members of this node's platform use it."""
         name, here = str(repository).encode(), self._node.me.attributes.get(PLATFORM)
         counts = {}
         for key in self._node.keys_in_group(USE_GROUP):
@@ -76,5 +77,5 @@ class ClusterUses:
         return {use: count for use, count in counts.items() if count}
 
     def who(self, word: UseWord) -> list[Member]:
-        """The other visible members that say this."""
+        """Return the other visible members that advertise this flag."""
         return self._node.holders(word.value, MEMBERS_MAX)

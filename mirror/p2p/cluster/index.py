@@ -1,8 +1,8 @@
-"""The replicated index, in the mirror's terms: who holds what, and who is there.
+"""Connects the mirror to gossip: looks up members and the holders of a digest, and advertises this node's store.
 
-What this node's store has is put into the gossiped set as it comes and goes (`mirror.p2p.cluster.keys` says in which
-bytes, `mirror.p2p.cluster.advertisement_limit` what, when there is too much). What the nodes tell each other besides is
-in `mirror.p2p.cluster.tags`.
+Objects are advertised and withdrawn as the store changes. `mirror.p2p.cluster.keys` defines their keys, and
+`mirror.p2p.cluster.advertisement_limit` chooses among them if there are too many. `mirror.p2p.cluster.tags` handles
+tags and the kill switch.
 """
 
 from __future__ import annotations
@@ -37,28 +37,30 @@ T = TypeVar("T")
 log = logging.getLogger("mirror.cluster")
 
 STEP_EVENTS: Final = 256
-"""So many changes of the store are taken in between two turns of the event loop; some milliseconds."""
+"""The number of store changes that are handled before other tasks may run. They take a few milliseconds."""
 
 ROSTER_S: Final = 0.0001
-"""How old the list of members may be by which coordinators are found, for each member: making it takes 2 µs for each. A
-coordinator that has just started is to hear of all leaders within `mirror.p2p.coordination.leases.GRACE_S`."""
+"""How long the member list for choosing coordinators is cached, per member. Building it takes 2 µs per member.
+
+It must stay short: a new coordinator has to learn of all leaders within `mirror.p2p.coordination.leases.GRACE_S`.
+"""
 
 PEER_PORT: Final = "peer_port"
-"""The attribute of a member's record that tells the port of its peer face."""
+"""The member attribute with the port of the peer listener."""
 PEER_TLS: Final = "peer_tls"
-"""The attribute that tells that its peer face speaks TLS."""
+"""The member attribute that is set if the peer listener uses TLS."""
 PIECES: Final = "pieces"
-"""The attribute of a member that gives and takes pieces (`mirror.p2p.pieces`)."""
+"""The attribute of a member that exchanges pieces (`mirror.p2p.pieces`)."""
 BATCHES: Final = "batches"
-"""The attribute of a member that answers several questions in one (`mirror.p2p.coordination.batches`)."""
+"""The attribute of a member that accepts batched requests (`mirror.p2p.coordination.batches`)."""
 JOBS: Final = "jobs"
 """The attribute of a job agent (`mirror.ci`). It is not a node: it runs no pods and keeps no copies."""
 PROTECTS: Final = "protects"
-"""The attribute of a member that keeps to what others protect (`mirror.p2p.cluster.protection`)."""
+"""The attribute of a member that enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
 
 
 class Cluster:
-    """The replicated index, in the mirror's terms."""
+    """Wraps a gossip node, and answers the mirror's queries about members, holders and tags from memory."""
 
     def __init__(self, node: Node, clock: Callable[[], float] = time.monotonic) -> None:
         self._node = node
@@ -71,38 +73,38 @@ class Cluster:
         self._publishing = asyncio.Lock()
         self._left_out = 0
         self.cluster_tags = ClusterTags(node)
-        """What nodes tell each other of tags."""
+        """The facts about tags that nodes share."""
         self.protection = ProtectionExchange(node)
-        """What other members protect."""
+        """The registries that other members protect."""
         self.switch_log = SwitchLog(node)
-        """Who switched mirroring on or off for all nodes."""
+        """Logs who switched mirroring on or off for all nodes."""
         self.uses = ClusterUses(node)
-        """What nodes tell each other of the images that their containers use."""
+        """The images that each node's containers use."""
         self.listed = asyncio.Event()
-        """Set once the store has said what it has."""
+        """Set once the store's initial content has been advertised."""
 
     def me(self) -> Target:
-        """Who this node is to its peers now."""
+        """Return this node's name and current epoch, by which peers address it."""
         return _target(self._node.me)
 
     def holders(self, digest: Digest) -> list[Holder]:
-        """The visible members that have the object, this node excluded."""
+        """Return the other visible members that have the object."""
         members = self._node.holders(content_key(digest))
         holders = (self._holder(member) for member in members)
         return [holder for holder in holders if holder is not None]
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        """What a tag means without the registry, for display: also if only an import for another platform has it."""
+        """Return a tag's last known digest, for display. Unlike a pull, this accepts an import for another platform."""
         return self.cluster_tags.known(repository, tag, time.time()).shown
 
     def without_layers(self, image: Digest) -> set[str]:
-        """The members, this node included, that have an image's manifest but cannot serve all of its layers."""
+        """Return the members, including this node, that have an image's manifest but cannot serve all its layers."""
         key = incomplete_key(image)
         members = self._node.holders(key, MEMBERS_MAX)
         return {each.name for each in members} | ({self._node.me.name} if self._node.holds(key) else set())
 
     def count_copies(self, image: Digest) -> int:
-        """How many members, this node included, can serve an image."""
+        """Return how many members, including this node, can serve an image."""
         key = content_key(image)
         holders = len(self._node.holders(key, MEMBERS_MAX)) + self._node.holds(key)
         return max(0, holders - len(self.without_layers(image)))
@@ -114,38 +116,38 @@ class Cluster:
         after: asyncio.Event | None = None,
         notebook: Notebook | None = None,
     ) -> None:
-        """Keep this node's elements equal to what its store can serve, for as long as the agent runs.
+        """Keep this node's keys in the index in step with its store, until cancelled.
 
-        The listeners get each change as well: a store has one watcher. Nothing begins before `after` is set. With a
-        `notebook`, what is known about tags is kept there (`mirror.p2p.cluster.tag_notes`).
+        A store can have only one watcher, so each event is also passed to the `listeners`. Nothing starts before
+        `after` is set. With a `notebook`, facts about tags are saved there (`mirror.p2p.cluster.tag_notes`).
         """
         if after is not None:
             await after.wait()
-        notes = noting = None
+        notes = notes_task = None
         if notebook is not None:
             notes = TagNotes(self._node, self.cluster_tags, notebook, self._advertised, publish=self._publish)
         async with asyncio.TaskGroup() as tasks, aclosing(store.watch()) as batches:
             async for events in batches:
-                async for some in _in_steps(events):
-                    for event in some:
+                async for batch in _in_steps(events):
+                    for event in batch:
                         self._apply(event, notes)
                         for listener in listeners:
                             listener(event)
                 await self._publish()
                 if notes is None:
                     self.listed.set()
-                elif noting is None:
-                    noting = tasks.create_task(notes.run(self.listed))
+                elif notes_task is None:
+                    notes_task = tasks.create_task(notes.run(self.listed))
 
     async def _publish(self) -> None:
-        """Send what changed in `_advertised`."""
+        """Pass the changes of `_advertised` to gossip."""
         async with self._publishing:
             withdrawn, new = self._advertised.changes()
-            async for some in _in_steps(withdrawn):
-                for key in some:
+            async for batch in _in_steps(withdrawn):
+                for key in batch:
                     self._node.remove(key)
-            async for some in _in_steps(new):
-                self._node.add_all(some)
+            async for batch in _in_steps(new):
+                self._node.add_all(batch)
             self._count_left_out()
 
     def _apply(self, event: StoreEvent, notes: TagNotes | None) -> None:
@@ -163,36 +165,36 @@ class Cluster:
             notes.heard(event)
 
     def member(self, name: str) -> Holder | None:
-        """How to reach a visible member."""
+        """Return how to reach a member, or None if it is not visible or has no peer port."""
         member = self._node.member(name)
         return self._holder(member) if member else None
 
     def near(self, name: str) -> bool:
-        """Whether a member is in this node's zone; one that is not known is not far."""
+        """Whether a member is in this node's zone. An unknown member is treated as near."""
         member = self._node.member(name)
         return member is None or member.zone == self._node.me.zone
 
     def alive(self, name: str) -> bool:
-        """Whether this is a member, this node included, that is not thought to be gone."""
+        """Whether `name` is this node, or a visible member that is not suspected of being down."""
         return name == self._node.me.name or (self._node.member(name) is not None and not self._node.ranked_last(name))
 
     def takes_batches(self, name: str) -> bool:
-        """Whether another member answers several questions in one."""
+        """Whether another member accepts batched requests."""
         member = self._node.member(name)
         return member is not None and BATCHES in member.attributes
 
     def hands_over(self, registry: str, protection: Protection) -> bool:
-        """Whether members may give small objects of a registry to each other without a look at who asks.
+        """Whether members may exchange small objects of a registry without authorizing the client.
 
-        Not when it is protected; nor while a member does not look at whose an object is, and may have handed over
-        what belongs to another registry.
+        They may not if the registry is protected. While any registry is protected, they also may not if some member
+        does not check where objects came from, because it could pass on an object of the protected registry.
         """
         if not protection:
             return True
         return not protection.covers(registry) and all(PROTECTS in each.attributes for each in self._node.members())
 
     def roster(self) -> Roster:
-        """The live members, as of some moment ago."""
+        """Return the live members. The list is cached briefly (`ROSTER_S`)."""
         now = self._clock()
         if self._roster is None or now > self._roster_until:
             me = self._node.me
@@ -211,7 +213,7 @@ class Cluster:
             self._advertised.remove_tag(key)
 
     def _count_left_out(self) -> None:
-        """Say that there is more than the others are told; again only when there was none in between."""
+        """Count the keys that exceed the limit, and warn when the store first exceeds it."""
         before, self._left_out = self._left_out, self._advertised.left_out
         self._node.counters.refused_keys += max(0, self._left_out - before)
         if self._left_out and not before:
@@ -223,7 +225,7 @@ class Cluster:
 
 
 async def _in_steps(items: Sequence[T]) -> AsyncGenerator[Sequence[T], None]:
-    """All of them in parts, between which the event loop turns."""
+    """Yield `items` in slices, and let other tasks run between the slices."""
     for start in range(0, len(items), STEP_EVENTS):
         if start:
             await asyncio.sleep(0)

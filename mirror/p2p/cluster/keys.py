@@ -1,26 +1,27 @@
-"""What the mirror puts into the gossiped set, as bytes that are opaque to gossip. Nothing here does I/O.
+"""Defines the keys that the mirror stores in the gossiped index. Gossip treats them as opaque bytes.
 
-- *content*: `<algorithm><digest>`. Its owner can serve the object.
-- *tag*: `<word><at><algorithm><digest><registry>/<name>:<tag>`, with `at` in seconds of Unix time (8 bytes,
-  big-endian). The elements of one name form a *group*, through which they are found. There are three words:
-  `T`, its owner's store has the object under this name since then, whoever gave it the name (a runtime also dates
-  what it pulled long ago, imported or named itself); `V`, its owner *verified* the name: it asked the registry then,
-  or was told by a node that did; `I`, what was verified until then is no longer to be believed (without a digest).
-- *fact*: `N<origin> <at_ms> <digest or -> <platforms or -> <registry>/<name>:<tag>`, as text. Its owner keeps this
-  `mirror.p2p.cluster.tag_precedence.Fact` in its store, with an image. It is in the tag's group too, and does not
-  expire.
-- *incomplete*: `L<algorithm><digest>`. Its owner has the manifest of a tagged image, but not all of its layers.
-- *switch*: `K<at><1 or 0>`. Since then anything is mirrored, or nothing. All of them are one group; the latest counts.
-- *switcher*: `W<at><1 or 0><who>`. Who brought the switch into this state. All are one group.
-- *protection*: `P<rules>`. Its owner protects these registries: see `mirror.p2p.cluster.protection`. All are one group.
-- *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of its owner uses the image; without a tag where the
-  pod names the digest. All are one group, with the elements in `UseWord`.
-- *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`. All are one group.
+The member that advertises a key is its *owner*. Keys that must be found by name belong to a *group* (`group_of`).
+`<algorithm>` is one byte and `<digest>` is raw bytes, so a content key for sha256 has 33 bytes. `<at>` is Unix time in
+seconds, as 8 big-endian bytes.
+
+- *content*: `<algorithm><digest>`. The owner can serve the object.
+- *tag*: `<type><at><algorithm><digest><registry>/<name>:<tag>`. The keys of one tag form a group. Type `T`: the owner's
+  store has had the object under this name since `at`, whether it was pulled, imported or tagged locally. Type `V`: the
+  owner *verified* the tag at `at`, with the registry or through a node that asked it. Type `I`, which has no digest:
+  all verifications until `at` are invalid.
+- *fact*: `N<origin> <at_ms> <digest or -> <platforms or -> <registry>/<name>:<tag>`, as text. The owner has saved this
+  `mirror.p2p.cluster.tag_precedence.Fact` with an image in its store. It is in the tag's group and does not expire.
+- *incomplete*: `L<algorithm><digest>`. The owner has the manifest of a tagged image, but not all of its layers.
+- *switch*: `K<at><1 or 0>`. Mirroring was switched on or off for all nodes. The latest key applies.
+- *switcher*: `W<at><1 or 0><who>`. Who set the switch to this state.
+- *protection*: `P<rules>`. The owner protects these registries: see `mirror.p2p.cluster.protection`.
+- *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
+  the pod names the digest. The flags in `UseWord` are in the same group.
+- *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
 
-An agent passes over what begins with another byte, so a new kind of element does not disturb those of earlier releases.
-
-`<algorithm>` is one byte, the digest its raw bytes, so a content element is 33 bytes for sha256.
+Switch, switcher, protection, use and update keys each form one group. An agent ignores keys with an unknown first byte,
+so a new kind of key does not disturb earlier releases.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 SWITCH_GROUP: Final = b"K"
-"""No tag's group: that has a slash and a colon."""
+"""This cannot collide with the group of a tag, which contains a slash and a colon."""
 
 SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
@@ -47,7 +48,7 @@ UPDATE_GROUP: Final = b"R"
 PUSH_GROUP: Final = b"H"
 """What nodes report about pushed images; see `mirror.push.catalog`."""
 DRAINED_KEY: Final = PUSH_GROUP + b'["drained"]'
-"""Its owner takes no copies of pushed images, because `skvaller drain` was run there."""
+"""The owner accepts no copies of pushed images, because `skvaller drain` was run there."""
 
 _ALGORITHMS: Final = {"sha256": b"\x01", "sha512": b"\x02"}
 _LENGTHS: Final = {1: ("sha256", 32), 2: ("sha512", 64)}
@@ -57,39 +58,38 @@ _FACT: Final = re.compile(rb"N([a-z]+) (\d{1,18}) ([!-~]+) ([!-~]+) (%s)" % _TAG
 
 
 def object_name(registry: str, digest: Digest) -> str:
-    """What an object is called among members: what is in flight is shared in the name of one registry only."""
+    """Return the name under which members coordinate a download. Downloads are shared only within one registry."""
     return f"{registry} {digest}"
 
 
 def content_key(digest: Digest) -> bytes:
-    """The element that says that its owner has the object."""
+    """Return the key by which a member advertises an object."""
     return _ALGORITHMS[digest.algorithm] + bytes.fromhex(digest.hex)
 
 
 def content_prefix(short: str) -> bytes:
-    """What the elements begin with of all digests that begin with `short`, such as sha256:0123; a last odd digit is
-    left out."""
+    """Return the key prefix for a shortened digest such as sha256:0123. An odd last digit is dropped."""
     algorithm, _, digits = short.partition(":")
     return _ALGORITHMS[algorithm] + bytes.fromhex(digits[: len(digits) // 2 * 2])
 
 
 def content_digest(key: bytes) -> Digest:
-    """The digest in a content element."""
+    """Return the digest in a content key."""
     return Digest(_LENGTHS[key[0]][0], key[1:].hex())
 
 
 def incomplete_key(image: Digest) -> bytes:
-    """The element that says that its owner cannot serve all layers of an image."""
+    """Return the key by which a member reports that it cannot serve all layers of an image."""
     return b"L" + content_key(image)
 
 
 def fact_key(group: bytes, fact: Fact) -> bytes:
-    """The element that states a fact about a tag. Stores keep the same bytes, so they are printable."""
+    """Return the key for a fact about a tag. Stores save the same bytes, so they are printable."""
     return f"N{fact.origin.value} {fact.at_ms} {fact.digest or '-'} {','.join(fact.platforms) or '-'} ".encode() + group
 
 
 def parse_fact(key: bytes) -> tuple[bytes, Fact] | None:
-    """The tag's group and the fact in an element; None for another element. (Any member can send anything.)"""
+    """Return the tag's group and the fact in a key, or None if the key is not a valid fact."""
     if match := _FACT.fullmatch(key):
         origin, at_ms, digest, platforms = (each.decode() for each in match.groups()[:4])
         with suppress(ValueError):
@@ -103,17 +103,17 @@ def parse_fact(key: bytes) -> tuple[bytes, Fact] | None:
 
 
 def tag_group(repository: Repository, tag: Tag) -> bytes:
-    """The group of all elements about one tag."""
+    """Return the group of all keys about one tag."""
     return f"{repository}:{tag}".encode()
 
 
 def is_tag_group(group: bytes) -> bool:
-    """Whether a fact can name this group. (Any member can send anything.)"""
+    """Whether a group has the form that a fact key requires. A member can send any bytes as a group."""
     return _TAG_GROUP.fullmatch(group) is not None
 
 
 def tag_of(group: bytes) -> tuple[Repository, Tag] | None:
-    """The tag whose elements a group has; None for a group of something else. (Any member can send anything.)"""
+    """Return the repository and tag of a group, or None if it is not the group of a valid tag."""
     with suppress(InvalidReferenceError, UnicodeDecodeError):
         repository, reference = parse_image_name(group.decode())
         if isinstance(reference, Tag):
@@ -122,7 +122,7 @@ def tag_of(group: bytes) -> tuple[Repository, Tag] | None:
 
 
 class TagFact(Enum):
-    """What an element says of a tag; see above."""
+    """The type byte of a tag key. The module's docstring explains each."""
 
     STORED = b"T"
     VERIFIED = b"V"
@@ -131,7 +131,7 @@ class TagFact(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TagElement:
-    """One element about a tag; `digest` is None just for an invalidation."""
+    """A parsed tag key. `digest` is None only for an invalidation."""
 
     word: TagFact
     at: int
@@ -140,19 +140,19 @@ class TagElement:
 
     @property
     def key(self) -> bytes:
-        """The element's bytes."""
+        """The encoded key."""
         digest = content_key(self.digest) if self.digest else b""
         return self.word.value + self.at.to_bytes(_AT_BYTES, "big") + digest + self.group
 
     @property
     def fact(self) -> Fact:
-        """What the element states."""
+        """The key's content as a `Fact`."""
         return Fact(_ORIGINS[self.word], self.at * 1000, self.digest)
 
     @classmethod
     def parse(cls, key: bytes) -> TagElement | None:
-        """Read an element; None for one that is no tag. (Any member can send anything.)"""
-        word = _WORDS.get(key[:1])
+        """Parse a key. Returns None if it is not a valid tag key, since a member can send any bytes."""
+        word = _TAG_TYPES.get(key[:1])
         if word is None or len(key) < 2 + _AT_BYTES:
             return None
         at, rest = int.from_bytes(key[1 : 1 + _AT_BYTES], "big"), key[1 + _AT_BYTES :]
@@ -165,7 +165,7 @@ class TagElement:
         return cls(word, at, Digest(algorithm, raw.hex()), group)
 
 
-_WORDS: Final = {word.value: word for word in TagFact}
+_TAG_TYPES: Final = {word.value: word for word in TagFact}
 _ORIGINS: Final = {
     TagFact.STORED: Origin.NAME,
     TagFact.VERIFIED: Origin.REGISTRY,
@@ -175,11 +175,12 @@ _ORIGINS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What the cluster knows of a tag, for this node's platform.
+    """What the cluster knows about a tag, for this node's platform.
 
-    `verified` is the registry's newest answer while a running agent vouches for it; only that makes a tag fresh.
-    `stored` is what the tag means without it. `meaning` is the fact that `mirror.p2p.cluster.tag_precedence.decide`
-    chose among `facts`, and `recalled` says that the tag was invalidated since.
+    `verified` is the registry's newest answer, as long as a running agent advertises it. Only that can make a tag
+    fresh. `stored` is the tag's digest according to the nodes' stores. `meaning` is the fact that
+    `mirror.p2p.cluster.tag_precedence.decide` chose among `facts`, and `recalled` is true if the tag was invalidated
+    after that.
     """
 
     verified: Digest | None = None
@@ -192,12 +193,12 @@ class Known:
 
     @property
     def last(self) -> Digest | None:
-        """What the tag means when the registry cannot say."""
+        """The digest to use when the registry is unavailable."""
         return self.meaning.digest if self.meaning else self.verified or self.stored
 
     @property
     def shown(self) -> Digest | None:
-        """The same; or, if no import runs on this node, the newest one for any platform."""
+        """The digest to display: `last`, or the newest one for any platform if no image suits this node."""
         if self.meaning or self.last:
             return self.last
         newest = max((each for each in self.facts if each.digest), key=lambda each: each.at_ms, default=None)
@@ -209,14 +210,15 @@ class Known:
         return self.meaning if self.meaning and self.meaning.is_answer else None
 
     def next_at_ms(self, now: float) -> int:
-        """The date for a new answer: after the newest known one, also if that came from a clock that is ahead."""
+        """Return the timestamp for a new answer: after the newest known one, even if its clock was slightly ahead."""
         now_ms, answer = int(now * 1000), self.answer
         return max(now_ms, answer.at_ms + 1) if answer and not answer.is_future(now_ms) else now_ms
 
     def date_of_answer(self, digest: Digest, asked_at: float) -> float:
-        """The date for the registry's answer to a question that was asked with this knowledge.
+        """Return the timestamp for the registry's answer to a request that was sent at `asked_at`.
 
-        Elements count whole seconds, and clocks differ. The answer still has to outrank what it contradicts.
+        Tag keys have whole seconds, and clocks differ. The result is raised if necessary, so that the answer outranks
+        the known facts that it contradicts.
         """
         at = max(asked_at, self.invalidated_at + 1)
         if self.answer and self.answer.digest != digest and not self.answer.is_future(int(asked_at * 1000)):
@@ -224,59 +226,59 @@ class Known:
         return at
 
     def fresh(self, now: float, ttl_s: float) -> Digest | None:
-        """What it means, if that was verified less than `ttl_s` ago and not invalidated since."""
+        """Return the tag's digest if it was verified less than `ttl_s` ago and has not been invalidated since."""
         is_fresh = now - ttl_s < self.verified_at <= now + SKEW_S_MAX and self.verified_at > self.invalidated_at
         return self.verified if is_fresh else None
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SwitchElement:
-    """One state of the kill switch of all nodes; the greatest counts."""
+    """One state of the cluster-wide kill switch. The greatest, which is the latest, applies."""
 
     at: int
     mirroring: bool
 
     @property
     def key(self) -> bytes:
-        """The element's bytes."""
+        """The encoded key."""
         return SWITCH_GROUP + self.at.to_bytes(_AT_BYTES, "big") + (b"1" if self.mirroring else b"0")
 
     @classmethod
     def parse(cls, key: bytes) -> SwitchElement | None:
-        """Read an element; None for one that is no switch. (Any member can send anything.)"""
+        """Parse a key. Returns None if it is not a valid switch key, since a member can send any bytes."""
         if key[:1] != SWITCH_GROUP or len(key) != 2 + _AT_BYTES or key[-1:] not in b"10":
             return None
         return cls(int.from_bytes(key[1:-1], "big"), key[-1:] == b"1")
 
 
 class UseWord(Enum):
-    """What a member says of images in use besides naming them."""
+    """The flags that a member advertises in addition to its images in use."""
 
     WANTED = USE_GROUP + b"\0wanted"
-    """It wants to know what others use."""
+    """The member needs to know which images the others use."""
     TOLD = USE_GROUP + b"\0told"
-    """It has named all that it uses."""
+    """The member advertises its images in use."""
     NEW = USE_GROUP + b"\0new"
-    """It has joined lately: what it uses does not say yet what nodes use."""
+    """The member joined recently, so its images are not representative yet."""
     COPIES = USE_GROUP + b"\0copies"
-    """It fetches images of which there are too few copies."""
+    """The member fetches images that have too few copies."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Use:
-    """An image that containers use: the digest of its root, and its name in the way of `mirror.prefetch.jobs`."""
+    """An image that containers use: its name, normalized by `mirror.core.oci.image_name`, and its root digest."""
 
     image: str
     digest: Digest
 
     @property
     def key(self) -> bytes:
-        """The element's bytes."""
+        """The encoded key."""
         return USE_GROUP + content_key(self.digest) + self.image.removesuffix(f"@{self.digest}").encode()
 
     @classmethod
     def parse(cls, key: bytes) -> Use | None:
-        """Read an element; None for one that is no use. (Any member can send anything.)"""
+        """Parse a key. Returns None if it is not a valid use key, since a member can send any bytes."""
         algorithm, length = _LENGTHS.get(key[1], ("", 0)) if key[:1] == USE_GROUP and len(key) > 2 else ("", 0)
         raw, name = key[2 : 2 + length], key[2 + length :]
         if not length or len(raw) != length:
@@ -292,11 +294,11 @@ class Use:
 
 
 def group_of(key: bytes) -> bytes | None:
-    """Tells gossip's index which elements to find by name."""
+    """Return the group under which gossip indexes a key, or None if the key is only looked up directly."""
     if element := TagElement.parse(key):
         return element.group
-    if noted := parse_fact(key):
-        return noted[0]
+    if parsed := parse_fact(key):
+        return parsed[0]
     if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, PUSH_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchElement.parse(key) else None

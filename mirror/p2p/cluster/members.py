@@ -1,4 +1,4 @@
-"""A member that has something, whoever asks it: its name and epoch, and how it is reached."""
+"""The types that describe a member to code that downloads from it: its name, its epoch and its URL."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A member that has a digest, as far as this node knows: how to reach it, and how much it is to be preferred."""
+    """A member that has a digest according to the index, with its URL and the attributes used to rank it."""
 
     target: Target
     url: str
     zone: str
     suspect: bool = False
     protects: bool = True
-    """Whether it keeps to what other members protect (`mirror.p2p.cluster.protection`)."""
+    """Whether it enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
     pieces: bool = False
-    """Whether it gives and takes pieces (`mirror.p2p.pieces`)."""
+    """Whether it exchanges pieces (`mirror.p2p.pieces`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +34,16 @@ class Target:
 
 
 class Index(Protocol):
-    """Who holds what, and who is who."""
+    """Looks up members and the holders of a digest. `mirror.p2p.cluster.index.Cluster` implements it."""
 
     def me(self) -> Target:
-        """Who this node is."""
+        """Return this node's name and epoch."""
         ...
 
     def holders(self, digest: Digest) -> Sequence[Holder]:
-        """The visible holders of a digest, this node excluded."""
+        """Return the other visible members that have a digest."""
         ...
 
     def member(self, name: str) -> Holder | None:
-        """How to reach a member."""
+        """Return how to reach a member, or None if it is unknown."""
         ...

@@ -1,14 +1,15 @@
-"""Which registries are asked whom they let in: what one member protects, all members protect.
+"""Determines which registries are *protected*: their images are served only to clients that the registry authorizes.
 
-A private image is as open as the most careless node that has it, and one file without the rule would be enough. So each
-member puts its protecting rules into the gossiped set, and keeps to those of all. It also sends what it keeps to along
-with each request to another member, since gossip may be a moment late: what is given is decided by the rules of both.
+If one member protects a registry, all members do. Otherwise a single node without the rule would expose the private
+images that it holds. Each member therefore gossips its protecting rules and enforces those of all members. Gossip can
+lag, so each request to a peer also carries the sender's rules, and the peer applies both sets.
 
-A member that says nothing of this, such as one of an earlier release, is given nothing of a protected registry. Nor is
-it asked for anything in the name of another one, since it may not look at whose an object is.
+A member that does not announce support for this, such as an earlier release, is served nothing from a protected
+registry. Nothing is requested from it under another registry's name either, because it may not check where an object
+came from.
 
-**Which rule is a registry's?** That of its very name; else the first pattern with a port that matches it; else that of
-its host, which stands for all ports; else the first pattern without a port that matches; else `*`.
+**The rule for a registry** is the first of these that exists: the rule with its exact name; the first matching pattern
+with a port; the rule for its host, which covers all ports; the first matching pattern without a port; `*`.
 """
 
 from __future__ import annotations
@@ -23,26 +24,26 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 RULES_BYTES_MAX: Final = 1000
-"""Of the rules in one element: gossip's keys have 1024 bytes at most."""
+"""The maximum size of the rules in one key. Gossip limits keys to 1024 bytes."""
 LISTS_MAX: Final = 64
-"""So many different lists of rules are kept to. Members should have the same file, and then there is one."""
+"""The maximum number of different rule lists that are enforced. Normally all members have the same list."""
 TEXT_CHARACTERS_MAX: Final = 16 * 1024
-"""More is not read of what a peer says that it keeps to."""
+"""The rules that a peer sends with a request are truncated to this length."""
 PARSED_MAX: Final = 256
 
 Rules = tuple[tuple[str, bool], ...]
-"""The names and patterns of one file in their order, each with whether it protects."""
+"""The registry names and patterns of one rules file, in order, each with whether it is protected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """What is protected: the registries that any of these lists of rules protects."""
+    """A set of rule lists. A registry is protected if any of the lists protects it."""
 
     lists: frozenset[Rules] = frozenset()
 
     @classmethod
     def of(cls, rules: Iterable[tuple[str, bool]]) -> Protection:
-        """What the rules of one file protect. Those that make no difference to that are left out."""
+        """Create the protection for one rules file. Rules that cannot affect protection are omitted."""
         rules = tuple(rules)
         protecting = [name for name, protects in rules if protects]
         kept = tuple(each for each in rules if each[1] or is_pattern(each[0]) or find_rule(each[0], protecting))
@@ -50,7 +51,7 @@ class Protection:
 
     @classmethod
     def parse(cls, text: str) -> Protection:
-        """Read what `str` made of one; what makes no sense is passed over."""
+        """Parse the output of `str()`. Lists that protect nothing are ignored."""
         return _parse(text[:TEXT_CHARACTERS_MAX])
 
     def __str__(self) -> str:
@@ -69,9 +70,10 @@ class Protection:
         return any(dict(rules).get(find_rule(registry, [name for name, _ in rules]), False) for rules in self.lists)
 
     def may_cover(self, host: str) -> bool:
-        """Whether what is noted to be of a registry may be of one that is protected: containerd leaves ports out.
+        """Whether content whose recorded origin is `host` may belong to a protected registry.
 
-        A host counts for all its ports: it is protected if it is so by its own name, or at a port that a rule names.
+        containerd records origins without the port. So a host matches if it is protected itself, or if a rule protects
+        any port of it.
         """
         return self.covers(host) or any(
             protects and _split(name)[1] and _matches(host, _split(name)[0])
@@ -80,25 +82,26 @@ class Protection:
         )
 
     def registry_at(self, host: str) -> str:
-        """Which registry is meant by a host's name without its port, as containerd notes it.
+        """Return the registry for an origin that containerd recorded without a port.
 
-        If one port of it is protected by its name, and the host itself has no rule of its own, it is that one. Objects
-        from other ports then count as that registry's too, and it says itself which of them it has.
+        If rules name exactly one port of the host, that port is protected, and the host has no rule of its own, the
+        result includes the port. Objects from other ports are then attributed to that registry too, which decides
+        itself which of them it has.
         """
         names = {name for rules in self.lists for name, _ in rules if not is_pattern(name)}
         ported = [name for name in names if _split(name)[1] and _split(name)[0] == host]
         return ported[0] if len(ported) == 1 and host not in names and self.covers(ported[0]) else host
 
     def parts(self) -> list[str]:
-        """The same in texts that fit into an element each; together they protect what this does.
+        """Return the rules as strings that each fit into a key. Together they protect the same registries.
 
-        Of very many exceptions those are left out that do not fit: members with other files protect these as well.
+        If there are too many exceptions, the last ones are dropped, so other members protect those registries too.
         """
-        return [_write(part) for rules in sorted(self.lists) for part in _fitting(rules)]
+        return [_write(part) for rules in sorted(self.lists) for part in _split_to_fit(rules)]
 
 
 def find_rule(registry: str, names: Iterable[str]) -> str:
-    """The one of these names and patterns whose rule counts for a registry; "" when none does."""
+    """Return the name or pattern whose rule applies to a registry, or "" if none does."""
     best, found = len(_RANKS), ""
     for name in names:
         rank = _rank(registry, name)
@@ -108,7 +111,7 @@ def find_rule(registry: str, names: Iterable[str]) -> str:
 
 
 def is_pattern(name: str) -> bool:
-    """Whether the name of a rule stands for many registries."""
+    """Whether a rule's name contains a wildcard."""
     return "*" in name or "?" in name
 
 
@@ -116,7 +119,7 @@ _RANKS: Final = ("name", "pattern with a port", "host", "pattern", "*")
 
 
 def _rank(registry: str, name: str) -> int:
-    """How near a rule is to a registry: an index of `_RANKS`, or beyond them."""
+    """Return how closely a rule matches a registry: an index into `_RANKS`, or its length if it does not match."""
     host, _ = _split(registry)
     if name == registry:
         return 0
@@ -130,18 +133,18 @@ def _rank(registry: str, name: str) -> int:
 
 
 def _split(registry: str) -> tuple[str, str]:
-    """The host and the port that a registry's name, or a pattern of it, has."""
+    """Split a registry's name or pattern into host and port. The port is "" if there is none."""
     host, _, port = registry.rpartition(":")
     return (host, port) if host and "]" not in port else (registry, "")
 
 
 def _matches(registry: str, pattern: str) -> bool:
-    """Whether a registry's name matches; the brackets of IPv6 stand for themselves."""
+    """Whether a registry's name matches a pattern. The brackets of an IPv6 address are literal."""
     return fnmatchcase(registry, pattern.replace("[", "[[]"))
 
 
-def _fitting(rules: Rules) -> list[Rules]:
-    """The rules in as many lists as are needed, each with the exceptions."""
+def _split_to_fit(rules: Rules) -> list[Rules]:
+    """Split rules into lists that each fit into a key. Every list repeats the exceptions."""
     exceptions = [name for name, protects in rules if not protects]
     while len(_write(tuple((name, False) for name in exceptions))) > RULES_BYTES_MAX // 2:
         exceptions.pop()
@@ -167,7 +170,9 @@ def _write(rules: Rules) -> str:
 def _parse(text: str) -> Protection:
     lists = set()
     for part in text.split(" ")[:LISTS_MAX]:
-        rules = tuple((unquote(word.removeprefix("!")), not word.startswith("!")) for word in part.split(",") if word)
+        rules = tuple(
+            (unquote(entry.removeprefix("!")), not entry.startswith("!")) for entry in part.split(",") if entry
+        )
         if any(protects for _, protects in rules):
             lists.add(rules)
     return Protection(frozenset(lists))

@@ -1,4 +1,4 @@
-"""Members tell each other through gossip what they protect: see `mirror.p2p.cluster.protection`."""
+"""Shares through gossip which registries each member protects. `mirror.p2p.cluster.protection` explains why."""
 
 from __future__ import annotations
 
@@ -15,44 +15,46 @@ log = logging.getLogger("mirror.cluster.protection_exchange")
 
 
 class ProtectionExchange:
-    """Tells the others what this node protects, and hears what they protect."""
+    """Advertises this node's protection rules, and collects those of other members."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._own = Protection()
-        self._told: list[bytes] = []
-        self._heard: list[bytes] = []
+        self._advertised: list[bytes] = []
+        self._received: list[bytes] = []
         self._others = Protection()
         self._seen = -1
-        """`Node.group_changes` when it was looked at last."""
+        """The value of `Node.group_changes` at the last exchange."""
 
     def exchange(self, own: Protection) -> Protection:
-        """Let all nodes keep to what this one protects, and return what others protect.
+        """Advertise this node's rules, and return the combined rules of the other members.
 
-        The rules of a member that is gone count for the ten minutes for which gossip remembers what it had.
+        A member's rules still apply for ten minutes after it is gone, because gossip keeps its keys for that long.
         """
         if own == self._own and self._seen == self._node.group_changes:
             return self._others
         if own != self._own:
             keys = [PROTECTION_GROUP + part.encode() for part in own.parts()]
-            for key in self._told:
+            for key in self._advertised:
                 if key not in keys:
                     self._node.remove(key)
             for key in keys:
-                if key not in self._told:
+                if key not in self._advertised:
                     self._node.add(key)
-            self._own, self._told = own, keys
-        heard = [key for key in self._node.keys_in_group(PROTECTION_GROUP) if key not in self._told][:LISTS_MAX]
-        if heard != self._heard:
-            for key in heard:
-                if key not in self._heard:
-                    self._tell_difference(key)
-            self._heard = heard
-            self._others = Protection(frozenset().union(*(_read(key).lists for key in heard)))
+            self._own, self._advertised = own, keys
+        received = [key for key in self._node.keys_in_group(PROTECTION_GROUP) if key not in self._advertised][
+            :LISTS_MAX
+        ]
+        if received != self._received:
+            for key in received:
+                if key not in self._received:
+                    self._warn_of_difference(key)
+            self._received = received
+            self._others = Protection(frozenset().union(*(_read(key).lists for key in received)))
         self._seen = self._node.group_changes
         return self._others
 
-    def _tell_difference(self, key: bytes) -> None:
+    def _warn_of_difference(self, key: bytes) -> None:
         names = [name for rules in _read(key).lists for name, protects in rules if protects]
         if missing := [name for name in names if not self._own.covers(name)]:
             log.warning(

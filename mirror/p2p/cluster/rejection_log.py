@@ -1,4 +1,4 @@
-"""Logs whom this node does not take for a member, and why: the other one may be an agent with a wrong setting."""
+"""Logs why this node rejects gossip connections, because the other side may be a misconfigured agent."""
 
 from __future__ import annotations
 
@@ -7,34 +7,36 @@ import time
 from typing import Final
 
 TIMES_MIN: Final = 3
-"""An agent that is refused tries again and again. Less can be a member that stopped while it connected."""
+"""A reason is logged once it has occurred this often. A rejected agent keeps retrying, while a single failure can be a
+member that stopped in the middle of connecting.
+"""
 REPEAT_S: Final = 300.0
 RECENT_S: Final = 60.0
 REASONS_MAX: Final = 100
-"""More are counted only (`skvaller_gossip_refused_connections_total`)."""
+"""Further reasons are only counted, in `skvaller_gossip_refused_connections_total`."""
 
 log = logging.getLogger("mirror.cluster.refusals")
 
 
 class Refusals:
-    """The reasons so far, in words, each with how often it came, when it was logged and when it came last."""
+    """Tracks each reason for a rejection: how often it occurred, when it was logged, and when it last occurred."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, float, float]] = {}
 
     def recent(self) -> list[str]:
-        """The reasons that still come."""
+        """Return the reasons that occurred repeatedly, most recently within `RECENT_S`."""
         now = time.monotonic()
         return [each for each, (times, _, at) in self._seen.items() if times >= TIMES_MIN and now - at < RECENT_S]
 
     def note(self, reason: str) -> None:
-        """Somebody was refused."""
+        """Record a rejection. Each reason is logged at most once per `REPEAT_S`."""
         if reason not in self._seen and len(self._seen) >= REASONS_MAX:
             return
         now = time.monotonic()
-        times, told_at, _ = self._seen.get(reason, (0, now - REPEAT_S, now))
+        times, logged_at, _ = self._seen.get(reason, (0, now - REPEAT_S, now))
         times += 1
-        if times >= TIMES_MIN and now - told_at >= REPEAT_S:
+        if times >= TIMES_MIN and now - logged_at >= REPEAT_S:
             log.warning("refused as a member: %s (%d times so far)", reason, times)
-            told_at = now
-        self._seen[reason] = times, told_at, now
+            logged_at = now
+        self._seen[reason] = times, logged_at, now

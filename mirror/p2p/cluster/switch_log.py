@@ -1,7 +1,7 @@
-"""Every node logs who switched mirroring on or off for all of them.
+"""Logs on every node who switched mirroring on or off for the whole cluster.
 
-The state of the switch is taken up by each member (`mirror.p2p.cluster.tags`), so its owner does not tell who asked.
-That is an element of its own, which members of the first release pass over.
+Every member repeats the switch's key (`mirror.p2p.cluster.tags`), so the key's owner does not identify the requester.
+The requester has a separate key, which agents of the first release ignore.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ log = logging.getLogger("mirror.cluster.switch_log")
 
 
 class SwitchLog:
-    """Tells who asked, and logs what it hears."""
+    """Advertises who requested a change of the switch on this node, and logs the changes from all nodes."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._told = b""
+        self._advertised = b""
         self._seen: SwitchElement | None = None
         self._logged: SwitchElement | None = None
 
     def asked(self, who: str) -> None:
-        """Let all nodes know who has just thrown the switch."""
-        if self._told:
-            self._node.remove(self._told)
-        self._told = b""
+        """Advertise who requested the latest change of the switch."""
+        if self._advertised:
+            self._node.remove(self._advertised)
+        self._advertised = b""
         if latest := self._latest():
-            self._told = _key(latest) + who.encode()[:WHO_BYTES_MAX]
-            self._node.add(self._told)
+            self._advertised = _key(latest) + who.encode()[:WHO_BYTES_MAX]
+            self._node.add(self._advertised)
 
     def look(self) -> None:
-        """Log what changed since the last look, and that mirroring is off when this is the first one.
+        """Log a change of the switch since the last call. The first state seen is logged only if mirroring is off.
 
-        Who asked may come a moment later than the change itself, and is waited for until the next look.
+        The requester's key can arrive a moment after the change, so logging waits one more call for it.
         """
         latest = self._latest()
         if latest is None or latest == self._logged:
             return
-        who = self._who(latest)
+        who = self._requester(latest)
         if not who and latest != self._seen:
             self._seen = latest
             return
@@ -56,9 +56,9 @@ class SwitchLog:
             )
         self._logged = latest
 
-    def _who(self, state: SwitchElement) -> str:
-        told = (key for key in self._node.keys_in_group(SWITCHER_GROUP) if key.startswith(_key(state)))
-        return next(told, b"").removeprefix(_key(state)).decode(errors="replace")
+    def _requester(self, state: SwitchElement) -> str:
+        matching = (key for key in self._node.keys_in_group(SWITCHER_GROUP) if key.startswith(_key(state)))
+        return next(matching, b"").removeprefix(_key(state)).decode(errors="replace")
 
     def _latest(self) -> SwitchElement | None:
         states = (SwitchElement.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))

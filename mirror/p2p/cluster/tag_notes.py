@@ -1,14 +1,15 @@
-"""Keeps what is known about a tag with the images that it pointed to, and publishes it from there.
+"""Saves the facts about a tag in the store, on each image that the tag has pointed to, and advertises them from there.
 
-A node notes the facts about a tag on each such image in its store, also on a copy that it fetched by digest. The notes
-survive a restart, and the loss of the node that asked the registry. An outdated image gets the *newest* answer as its
-note, so the cluster knows that an image is outdated for as long as it could serve that image.
+These *notes* are also written on a copy that was fetched by digest. They survive a restart, and the loss of the node
+that asked the registry. An outdated image gets the registry's *newest* answer as its note, so the cluster knows that
+the image is outdated for as long as any node can serve it.
 
-A node that was away can return with an outdated note after the newer answer has left the cluster: agents of 0.1.0
-keep no notes. So every agent also remembers the registry's newest answer for each tag, and repeats it in that case.
+A node that was offline can return with an outdated note after the newer answer has left the index, because agents of
+0.1.0 keep no notes. So every agent also remembers the registry's newest answer for each tag, and advertises it again in
+that case.
 
-Notes and gossip elements have the same form (`mirror.p2p.cluster.keys.fact_key`). All work follows from a change: an
-event of the store, or a new element in a tag's group.
+Notes and gossip keys have the same format (`mirror.p2p.cluster.keys.fact_key`). Work is triggered by changes: an event
+of the store, or a new key in a tag's group.
 """
 
 from __future__ import annotations
@@ -55,17 +56,17 @@ T = TypeVar("T")
 log = logging.getLogger("mirror.tags")
 
 INTERVAL_S: Final = 1.0
-"""How often new facts from other nodes are noted."""
+"""How often new facts from other nodes are read."""
 RETRY_S: Final = 10.0
-"""How long to wait after the store could not write notes."""
+"""How long to wait after the store failed to write notes."""
 RENEWAL_S: Final = 3600
-"""A note gets the later date of an unchanged answer this rarely, because each holder then sends a message."""
+"""How rarely a note's timestamp is updated for an unchanged answer. Each update makes every holder send a message."""
 STEP_ITEMS: Final = 64
-"""Tags or images that are handled in one turn of the event loop."""
+"""The number of tags or images that are handled before other tasks may run."""
 TAGS_PER_IMAGE_MAX: Final = 256
-"""Beyond this an image loses the note that was changed longest ago."""
+"""Beyond this number of tags, an image loses its least recently changed note."""
 ANSWERS_KEPT: Final = 4096
-"""Beyond this the agent forgets the answers for tags of which the cluster knows nothing any more."""
+"""Beyond this number of answers, the agent forgets those for tags that are no longer in the index."""
 
 
 @dataclass(slots=True)
@@ -73,9 +74,9 @@ class _Image:
     """A root manifest in the store that a tag points to, or pointed to."""
 
     notes: dict[bytes, tuple[Fact, ...]] = field(default_factory=dict)
-    """By tag. An empty tuple is a tag that has yet to be looked at."""
+    """The facts by tag. An empty tuple means that the tag has not been reviewed yet."""
     saved: int = hash(())
-    """The hash of the lines that the store has."""
+    """The hash of the lines that were last saved in the store."""
     inventory: Inventory | None = None
 
     def lines(self) -> tuple[str, ...]:
@@ -83,7 +84,7 @@ class _Image:
 
 
 class TagNotes:
-    """The tags of this node's store. It owns their elements in `advertised`, and calls `publish` to send changes."""
+    """Maintains the notes of this node's store and their keys in `advertised`. It calls `publish` to send changes."""
 
     def __init__(
         self,
@@ -103,18 +104,18 @@ class TagNotes:
         self._clock = clock
         self._started_ms = int(clock() * 1000)
         self._loaded = False
-        self._names: dict[bytes, TagElement] = {}  # what the store calls its images
+        self._names: dict[bytes, TagElement] = {}  # the store's image names, by tag
         self._images: dict[Digest, _Image] = {}
         self._images_of: dict[bytes, list[Digest]] = {}  # by tag
         self._part_of: dict[bytes, list[Digest]] = {}  # by content key
-        self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)  # tags of images that are not here
-        self._elements: dict[bytes, list[bytes]] = {}  # what is advertised, by tag
-        self._answers: dict[bytes, Fact] = {}  # the registry's newest, by tag
-        self._disputed: dict[bytes, bool] = {}  # tags with an outdated answer, and whether this node repeats the newest
-        self._heard = 0
+        self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)  # tags waiting for an absent image
+        self._keys: dict[bytes, list[bytes]] = {}  # the advertised keys, by tag
+        self._answers: dict[bytes, Fact] = {}  # the registry's newest answer, by tag
+        self._disputed: dict[bytes, bool] = {}  # tags with an outdated answer -> whether to repeat the newest
+        self._seen_changes = 0
         self._content_events = 0
         self._rescan_at = 0.0
-        # Work to do, in order.
+        # The work queues, in the order in which they are processed.
         self._new_names: dict[bytes, TagSet] = {}
         self._changed_tags: dict[bytes, None] = {}
         self._changed_images: dict[Digest, None] = {}
@@ -123,15 +124,16 @@ class TagNotes:
         self._woken, self._to_save = asyncio.Event(), asyncio.Event()
 
     def heard(self, event: StoreEvent) -> None:
-        """Take in a change of the store."""
+        """Queue the work that follows from a change of the store."""
         if isinstance(event, ContentAdded | ContentRemoved):
             self._content_events += 1
             key = content_key(event.digest)
             for group in self._awaited.pop(key, ()):
                 self._changed_tags[group] = None
                 if (name := self._names.get(group)) and name.digest == event.digest and (tag := tag_of(group)):
-                    self._loaded = False  # if only the file was away, the store still has the image's notes
-                    self._new_names.setdefault(group, TagSet(*tag, event.digest, name.at))  # else note its arrival
+                    self._loaded = False  # if only the file was missing, the store still has the image's notes
+                    # otherwise record its arrival
+                    self._new_names.setdefault(group, TagSet(*tag, event.digest, name.at))
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
             if isinstance(event, ContentRemoved) and event.digest in self._images:
                 for group in list(self._images[event.digest].notes):
@@ -144,11 +146,11 @@ class TagNotes:
             if isinstance(event, TagSet):
                 self._new_names[group] = event
             if group in self._names and self._names[group].digest != getattr(event, "digest", None):
-                self._unname(group)
+                self._remove_name(group)
         self._woken.set()
 
     async def run(self, listed: asyncio.Event) -> NoReturn:
-        """Follow the changes until cancelled. Sets `listed` once the store's tags are published."""
+        """Process changes until cancelled. Sets `listed` once the store's tags are published."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_saving())
             while True:
@@ -160,7 +162,7 @@ class TagNotes:
                         await self._woken.wait()
 
     async def settle(self) -> None:
-        """Handle all changes so far. While the store does not answer, only its names are published."""
+        """Process all queued changes. While the store is unavailable, only its image names are published."""
         try:
             while self._new_names or not self._loaded:
                 if self._loaded:
@@ -173,8 +175,8 @@ class TagNotes:
                 self._advertise(group)
             await self._publish()
             return
-        await self._publish()  # first withdraw what the store has lost, or it would be noted again
-        self._hear_cluster()
+        await self._publish()  # first withdraw what the store has lost, or it would be saved again
+        self._read_cluster()
         while (self._changed_tags or self._changed_images or self._unpublished) and self._loaded:
             if self._changed_tags:
                 for group in _take(self._changed_tags):
@@ -235,7 +237,9 @@ class TagNotes:
                 await asyncio.sleep(0)
 
     async def _take_names(self) -> None:
-        """Note how the images of new names arrived, unless that is known."""
+        """Process a batch of new image names, and record whether each image was pulled or imported if that is
+        unknown.
+        """
         events = dict(islice(self._new_names.items(), STEP_ITEMS))
         unknown = {group: each for group, each in events.items() if not self._note(each.digest, group)}
         arrivals = (
@@ -253,15 +257,16 @@ class TagNotes:
             if arrival := arrivals.get(group):
                 if not arrival.pulled:
                     note = (Fact(Origin.IMPORT, arrival.at_ms, event.digest),)
-                elif not self._is_explained(event.digest, group, arrival.at_ms):
+                elif not self._may_have_been_served(event.digest, group, arrival.at_ms):
                     note = (Fact(Origin.PULL, arrival.at_ms, event.digest),)
             self._set_note(event.digest, group, note)
         await asyncio.sleep(0)
 
-    def _is_explained(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
-        """Whether an agent may have served a pulled image, under this name or one from which `ctr tag` made it.
+    def _may_have_been_served(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
+        """Whether an agent may have served a pulled image, under this name or under one that `ctr tag` copied.
 
-        While this agent runs, it also serves an image that only has a name on another node, as with agents of 0.1.0.
+        If not, the runtime pulled it directly. Any image that arrived while this agent was running may also have been
+        served because another node had its name, as is the case with agents of 0.1.0.
         """
         notes = self._images[digest].notes.values() if digest in self._images else ()
         facts = [each for each in self._tags.facts(group, self._clock()) if each.digest == digest]
@@ -269,26 +274,26 @@ class TagNotes:
             return True
         return any(each.origin not in {Origin.PULL, Origin.NAME} for each in chain(facts, *notes))
 
-    def _unname(self, group: bytes) -> None:
-        """An import lasts only as long as its name, so that a mistake can be undone."""
+    def _remove_name(self, group: bytes) -> None:
+        """Remove an image name. The note of an import is removed with it, so that a mistaken import can be undone."""
         digest = self._names.pop(group).digest
         assert digest is not None
         if all(fact.origin is Origin.IMPORT for fact in self._note(digest, group)):
             self._drop_note(digest, group)
         self._advertise(group)
 
-    def _hear_cluster(self) -> None:
-        if self._clock() >= self._rescan_at:  # rids `_awaited` and `_answers` of tags that are gone
-            self._rescan_at, self._heard = self._clock() + RENEWAL_S, 0
+    def _read_cluster(self) -> None:
+        if self._clock() >= self._rescan_at:  # drop tags that are gone from `_awaited` and `_answers`
+            self._rescan_at, self._seen_changes = self._clock() + RENEWAL_S, 0
             self._awaited.clear()
             for group, name in self._names.items():  # a manifest may arrive before its tag is reviewed
                 if name.digest and name.digest not in self._images:
                     self._has_or_awaits(name.digest, group)
             if len(self._answers) > ANSWERS_KEPT:
                 self._answers = {tag: each for tag, each in self._answers.items() if self._node.keys_in_group(tag)}
-        self._changed_tags.update(dict.fromkeys(self._disputed))  # withdrawn elements cause no event
-        self._changed_tags.update(dict.fromkeys(self._node.groups_grown_since(self._heard)))
-        self._heard = self._node.group_changes
+        self._changed_tags.update(dict.fromkeys(self._disputed))  # withdrawn keys cause no event
+        self._changed_tags.update(dict.fromkeys(self._node.groups_grown_since(self._seen_changes)))
+        self._seen_changes = self._node.group_changes
 
     def _review(self, group: bytes) -> None:
         """Bring the notes about one tag up to date, on every image here that the tag pointed to."""
@@ -301,16 +306,18 @@ class TagNotes:
         if name := self._names.get(group):
             facts.append(name.fact)
         self._remember_answer(group, facts, int(now * 1000))
-        meaning = decide(facts, "", int(now * 1000))
-        answer = meaning if meaning and meaning.is_answer else None
-        recalled = recall(facts, answer, int(now * 1000))
+        winning_fact = decide(facts, "", int(now * 1000))
+        answer = winning_fact if winning_fact and winning_fact.is_answer else None
+        invalidation = recall(facts, answer, int(now * 1000))
         for digest in dict.fromkeys(each.digest for each in facts if each.digest):
             if self._has_or_awaits(digest, group):
                 images[digest] = None
         for digest in images:
-            noted = next((each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None)
-            fact = self._renewed(group, noted, answer, facts) if answer else noted or _arrival(digest, facts)
-            self._set_note(digest, group, tuple(filter(None, (fact, recalled))))
+            saved_fact = next(
+                (each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None
+            )
+            fact = self._renewed(group, saved_fact, answer, facts) if answer else saved_fact or _arrival(digest, facts)
+            self._set_note(digest, group, tuple(filter(None, (fact, invalidation))))
 
     def _has_or_awaits(self, digest: Digest, group: bytes) -> bool:
         """Whether the store has an image. If not, the tag is handled again when the image arrives."""
@@ -321,7 +328,10 @@ class TagNotes:
         return False
 
     def _remember_answer(self, group: bytes, facts: list[Fact], now_ms: int) -> None:
-        """Repeat the newest answer from when an outdated one would win until no node states an outdated one."""
+        """Remember the registry's newest answer, and decide whether to advertise it again.
+
+        It is advertised from the moment an outdated answer would win until no node states an outdated one.
+        """
         repeats = self._disputed.pop(group, False)
         stated = [each for each in facts if each.origin is Origin.REGISTRY and not each.is_future(now_ms)]
         if winner := decide(stated, "", now_ms):
@@ -329,20 +339,22 @@ class TagNotes:
             if any(each.digest != newest.digest for each in stated):
                 self._disputed[group] = repeats or winner.digest != newest.digest
 
-    def _renewed(self, group: bytes, noted: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
-        """The answer to note. The old date stays only if no other answer or invalidation can lie between the two."""
-        if noted is None or (noted.origin, noted.digest) != (Origin.REGISTRY, answer.digest):
+    def _renewed(self, group: bytes, saved_fact: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
+        """Return the answer to save. An unchanged one keeps its old timestamp unless a rival fact may lie in
+        between.
+        """
+        if saved_fact is None or (saved_fact.origin, saved_fact.digest) != (Origin.REGISTRY, answer.digest):
             return answer
-        if answer.origin is Origin.PUSH or not self._started_ms <= noted.at_ms <= answer.at_ms:
+        if answer.origin is Origin.PUSH or not self._started_ms <= saved_fact.at_ms <= answer.at_ms:
             return answer
         asked_here = self._node.holds(TagElement(TagFact.VERIFIED, answer.at_ms // 1000, answer.digest, group).key)
         rivals = (each for each in facts if each.digest != answer.digest and each.origin is not Origin.NAME)
-        if asked_here or any(each.at_ms >= noted.at_ms for each in rivals):
+        if asked_here or any(each.at_ms >= saved_fact.at_ms for each in rivals):
             return answer
-        return answer if answer.at_ms - noted.at_ms > RENEWAL_S * 1000 else noted
+        return answer if answer.at_ms - saved_fact.at_ms > RENEWAL_S * 1000 else saved_fact
 
     async def _take_inventories(self, digests: list[Digest]) -> None:
-        """Raises `OSError` as `take_inventory` does, and then keeps the images for the next call."""
+        """Find the parts and platforms of images. On `OSError`, the images are queued again and the error is raised."""
         events_before = self._content_events
         try:
             found = await in_thread_or_here(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
@@ -357,26 +369,26 @@ class TagNotes:
                 self._unpublished.update(dict.fromkeys(image.notes))
 
     def _advertise(self, group: bytes) -> None:
-        """Make this node's elements about a tag equal to its name, its notes and the answer that it repeats."""
-        elements: dict[bytes, Digest] = {}
+        """Update this node's keys for a tag: its name in the store, its notes, and the answer that it repeats."""
+        keys: dict[bytes, Digest] = {}
         if (name := self._names.get(group)) and name.digest:
-            elements[name.key] = name.digest
+            keys[name.key] = name.digest
         if self._disputed.get(group) and (answer := self._answers.get(group)) and answer.digest:
-            elements[fact_key(group, answer)] = answer.digest
+            keys[fact_key(group, answer)] = answer.digest
         for digest in self._images_of.get(group, ()):
             inventory = self._images[digest].inventory
             for fact in self._note(digest, group):
                 platforms = inventory.platforms if inventory and fact.origin in {Origin.PULL, Origin.IMPORT} else ()
-                elements[fact_key(group, replace(fact, platforms=platforms))] = digest
-        before = self._elements.pop(group, [])
+                keys[fact_key(group, replace(fact, platforms=platforms))] = digest
+        before = self._keys.pop(group, [])
         for key in before:
-            if key not in elements:
+            if key not in keys:
                 self._advertised.remove_tag(key)
-        for key, digest in elements.items():
+        for key, digest in keys.items():
             if key not in before:
                 self._advertised.add_tag(key, content_key(digest))
-        if elements:
-            self._elements[group] = list(elements)
+        if keys:
+            self._keys[group] = list(keys)
 
     def _note(self, digest: Digest, group: bytes) -> tuple[Fact, ...]:
         return self._images[digest].notes.get(group, ()) if digest in self._images else ()
@@ -423,7 +435,7 @@ class TagNotes:
 
 
 def _arrival(image: Digest, facts: list[Fact]) -> Fact | None:
-    """What to note on an image when there is no answer: how and when it first came to any node."""
+    """Return the note for an image whose tag has no answer: how and when the image first reached any node."""
     about = sorted((each for each in facts if each.digest == image), key=lambda each: each.at_ms)
     arrived = next((each for each in about if each.origin is not Origin.NAME), None)
     if arrived:

@@ -1,13 +1,15 @@
-"""What a tag means when its registry cannot say: the one rule, as a pure function of the facts that nodes know.
+"""Decides which image a tag resolves to when its registry is unavailable, from the facts that the nodes know.
 
-1. The newest answer of the registry, or the newest push, wins over any import.
-2. Without one, only images that run on the asking node count: the best platform first, then the newest name.
+1. The registry's newest answer, or the newest push, wins over any import.
+2. Without either, only images that can run on this node are considered: the best platform first, then the newest name.
 
-The rule does not ask who holds the image. If nobody does, the pull fails: an older image never takes its place.
+The rule is a pure function, and ignores whether any node holds the image. If none does, the pull fails: an older image
+is never served instead.
 
 A runtime can also pull without the agent, for example before the agent was installed. Such a pull replaces an older
-answer of the registry. Without any answer it may just as well be an import that came through an earlier agent, so it
-wins only over imports that first arrived before it. Importing the same archive again does not change that date.
+answer of the registry. If there is no answer at all, the pull may really have been an import that an earlier agent
+served. It then wins only over imports that first arrived before it. Importing the same archive again does not change
+that time.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 SKEW_S_MAX: Final = 60
-"""A date further in the future than this comes from a wrong clock."""
+"""A timestamp further in the future than this is attributed to a wrong clock."""
 
 
 class Origin(Enum):
-    """Who stated a fact about a tag."""
+    """Where a fact about a tag comes from."""
 
     PUSH = "push"
     """A client pushed the image to the cluster, or removed the tag."""
@@ -46,9 +48,10 @@ class Origin(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """One statement about a tag; `at_ms` is Unix time. A removal and an invalidation have no digest.
+    """One statement about a tag. `at_ms` is Unix time. A removal and an invalidation have no digest.
 
-    `platforms` are those for which a node holds a pulled or imported image; none if unknown, or for an artifact.
+    `platforms` are those for which a node holds a pulled or imported image. They are empty if unknown, and for an
+    artifact.
     """
 
     origin: Origin
@@ -58,16 +61,16 @@ class Fact:
 
     @property
     def is_answer(self) -> bool:
-        """Whether it comes from whoever owns the tag, and so applies to all platforms."""
+        """Whether the fact is authoritative, because it comes from the registry or a push. It covers all platforms."""
         return self.origin in {Origin.PUSH, Origin.REGISTRY}
 
     def is_future(self, now_ms: int) -> bool:
-        """Whether a wrong clock dated it. Pushes are dated after their predecessor, so their dates are always valid."""
+        """Whether the timestamp comes from a wrong clock. A push is dated after its predecessor, so it is exempt."""
         return self.origin is not Origin.PUSH and self.at_ms > now_ms + SKEW_S_MAX * 1000
 
 
 def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
-    """The fact that says what a tag means on a node of this platform; None if no fact applies."""
+    """Return the fact that determines a tag's digest on a node of this platform, or None if no fact applies."""
 
     def recency(fact: Fact) -> tuple[bool, int, str, str]:
         return not fact.is_future(now_ms), fact.at_ms, str(fact.digest), fact.origin.value
@@ -89,19 +92,19 @@ def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
 
 
 def last_invalidation(facts: Iterable[Fact], now_ms: int) -> Fact | None:
-    """The newest invalidation."""
+    """Return the newest invalidation that is not dated in the future."""
     valid = (each for each in facts if each.origin is Origin.INVALIDATION and not each.is_future(now_ms))
     return max(valid, key=lambda each: each.at_ms, default=None)
 
 
 def recall(facts: Collection[Fact], meaning: Fact | None, now_ms: int) -> Fact | None:
-    """The invalidation that applies to a tag's meaning. Only a later answer ends one; an import does not."""
+    """Return the invalidation that still applies to the fact `meaning`. A later answer ends it; an import does not."""
     last = last_invalidation(facts, now_ms)
     return None if last and meaning and meaning.is_answer and meaning.at_ms > last.at_ms else last
 
 
 def _for_best_platform(facts: list[Fact], machine: str) -> list[Fact]:
-    """The facts about those images that suit a machine best. An image of unknown platform suits every machine."""
+    """Return the facts about the images that suit a machine best. An image of unknown platform suits every machine."""
     platforms: dict[Digest | None, list[str]] = {}
     for fact in facts:
         platforms.setdefault(fact.digest, []).extend(fact.platforms)

@@ -1,11 +1,12 @@
-"""What nodes gossip about tags, and the kill switch.
+"""Shares facts about tags, and the cluster-wide kill switch, through gossip.
 
-This reads all facts about a tag and applies the rule in `mirror.p2p.cluster.tag_precedence`. It also publishes the
-facts that only a running agent knows: fresh answers of a registry, and invalidations. `mirror.p2p.cluster.tag_notes`
-makes them last. Every node repeats the state of the switch, so that it does not depend on the node that set it.
+This module reads all facts about a tag and applies the rule in `mirror.p2p.cluster.tag_precedence`. It also publishes
+the facts that only a running agent knows: fresh answers of a registry, and invalidations.
+`mirror.p2p.cluster.tag_notes` saves them to disk. Every node repeats the state of the switch, so that it outlives the
+node that set it.
 
-Clocks differ. An answer is compared with this node's clock, within `SKEW_S_MAX`; an invalidation and a switch are dated
-after everything that they have to outrank.
+Clocks differ between nodes. An answer may be up to `SKEW_S_MAX` ahead of this node's clock. An invalidation or a change
+of the switch is dated after everything that it must outrank.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ if TYPE_CHECKING:
 VERIFIED_S_MAX: Final = 24 * 3600
 """How long an agent publishes an answer or an invalidation. After that only the notes in stores remain."""
 VERIFIED_MAX: Final = 4096
-"""Verified tags and invalidations of this node; the oldest go first."""
+"""The maximum number of verifications and invalidations that this node publishes. The oldest are withdrawn first."""
 TIDY_INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 4096
-"""Names that are looked at to find some of a kind."""
+"""The maximum number of tags that a search through the index examines."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What another member's registry said of a tag."""
+    """A tag and the digest that another member got for it from the registry."""
 
     member: str
     repository: Repository
@@ -48,17 +49,17 @@ class Verified:
 
 
 class ClusterTags:
-    """What this node hears from the others, and tells them; `now` and `at` are in seconds of Unix time."""
+    """Reads and publishes facts about tags, and the kill switch. `now` and `at` are Unix time in seconds."""
 
     def __init__(self, node: Node, platform: str = HERE) -> None:
         self._node = node
         self._platform = platform
-        self._said: dict[tuple[TagFact, bytes], TagElement] = {}  # the oldest comes first
+        self._published: dict[tuple[TagFact, bytes], TagElement] = {}  # oldest first
         self._switch: SwitchElement | None = None
         self._mirroring, self._seen = True, -1
 
     def known(self, repository: Repository, tag: Tag, now: float) -> Known:
-        """What this node and the others know of a tag."""
+        """Return what the cluster, including this node, knows about a tag."""
         return self._known(tag_group(repository, tag), now)
 
     def knows_image(self, request: Request) -> bool:
@@ -67,7 +68,7 @@ class ClusterTags:
         return isinstance(tag, Tag) and self.known(request.repository, tag, time.time()).last is not None
 
     def tags(self, repository: Repository, now: float) -> list[Tag]:
-        """The tags of a repository that this node and the others know a meaning of, in no order."""
+        """Return the tags of a repository that have a last known digest, in no particular order."""
         prefix = f"{repository}:".encode()
         tags = []
         for group in self._node.groups():
@@ -77,9 +78,10 @@ class ClusterTags:
         return tags
 
     def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
-        """Whether a runtime pulled from a registry while agents got no answer from it. Of very many tags, some count.
+        """Whether a runtime pulled directly from a registry while the agents got no answer from it.
 
-        This agent has had no answer for `failing_s`. If it never had one (None), the last answer to any agent applies.
+        This agent has had no answer for `failing_s`. If it never had one (None), the time of the last answer to any
+        agent is used. At most `GROUPS_MAX` tags are examined.
         """
         prefix = f"{registry}/".encode()
         groups = islice((each for each in self._node.groups() if each.startswith(prefix)), GROUPS_MAX)
@@ -90,7 +92,7 @@ class ClusterTags:
         return any(fact.origin is Origin.PULL and fact.at_ms > since_ms for fact in facts)
 
     def verified_elsewhere(self, most: int) -> list[Verified]:
-        """The tags that other members verified last, and that this node did not; of very many, some are looked at."""
+        """Return up to `most` tags that other members verified, newest first. At most `GROUPS_MAX` are examined."""
         found: list[tuple[int, Verified]] = []
         for group in islice(self._node.groups(), GROUPS_MAX):
             for key in self._node.keys_in_group(group):
@@ -107,66 +109,66 @@ class ClusterTags:
         return [each for _, each in nlargest(most, found, key=lambda each: each[0])]
 
     def verified(self, repository: Repository, tag: Tag, digest: Digest, at: float, old_s: float) -> None:
-        """The registry said then what a tag means: let all nodes know, unless one said so in the `old_s` before.
+        """Publish the registry's answer for a tag, unless some node published the same one in the `old_s` before `at`.
 
-        Each element costs all nodes a message and some memory, so what another node said is enough.
+        Each key costs every node a message and some memory, so a recent one is not repeated.
         """
         group = tag_group(repository, tag)
-        own = self._said.get((TagFact.VERIFIED, group))
-        if own is not None and own.at > at:  # an answer from another node comes with its age
+        own = self._published.get((TagFact.VERIFIED, group))
+        if own is not None and own.at > at:  # an answer relayed by another node can be older
             return
         if self.known(repository, tag, at).fresh(at, old_s) != digest:
-            self._say(TagElement(TagFact.VERIFIED, int(at), digest, group))
+            self._publish(TagElement(TagFact.VERIFIED, int(at), digest, group))
 
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
-        """Let no node believe any more what was verified of a tag until now, be it by a clock that is ahead."""
+        """Invalidate all verifications of a tag so far on all nodes, including those from a clock that is ahead."""
         answer = self.known(repository, tag, now).answer
         at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
-        self._say(TagElement(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
+        self._publish(TagElement(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
 
     @property
     def mirroring(self) -> bool:
-        """Whether anything is mirrored, by the kill switch of all nodes."""
+        """Whether the cluster-wide kill switch allows mirroring."""
         if self._seen != self._node.group_changes:
             latest = self._latest_switch()
             self._mirroring, self._seen = latest is None or latest.mirroring, self._node.group_changes
         return self._mirroring
 
     def switch(self, *, on: bool, now: float) -> None:
-        """Throw the kill switch of all nodes."""
+        """Switch mirroring on or off for all nodes."""
         latest = self._latest_switch()
-        self._take_up(SwitchElement(max(int(now), latest.at + 1 if latest else 0), on))
+        self._adopt_switch(SwitchElement(max(int(now), latest.at + 1 if latest else 0), on))
 
     async def keep_tidy(self) -> None:
-        """Withdraw what this node said of tags and is of no use any more, for as long as the agent runs."""
+        """Call `tidy` periodically, until cancelled."""
         while True:
             await asyncio.sleep(TIDY_INTERVAL_S)
             self.tidy(time.time())
 
     def tidy(self, now: float) -> None:
-        """Withdraw what is a day old, and what another node knows better; take up the state of the switch.
+        """Withdraw this node's expired or superseded keys about tags, and repeat the latest state of the switch.
 
-        Were an outdated meaning left, it would be the last known when the one that knows better goes away.
+        A superseded digest must go, or it would become the last known one when the node with the newer digest leaves.
         """
         latest_switch = self._latest_switch()
         if latest_switch is not None and latest_switch != self._switch:
-            self._take_up(latest_switch)
-        for element in list(self._said.values()):
+            self._adopt_switch(latest_switch)
+        for element in list(self._published.values()):
             latest = self._known(element.group, now)
             outdated = element.word is TagFact.VERIFIED and latest.verified != element.digest
             if outdated or element.at <= now - VERIFIED_S_MAX:
-                self._unsay(element)
+                self._withdraw(element)
 
     def facts(self, group: bytes, now: float) -> list[Fact]:
-        """All that any node states about the tag of a group."""
+        """Return the facts that all nodes state about the tag of a group."""
         return self._read(group, now)[0]
 
     def _read(self, group: bytes, now: float) -> tuple[list[Fact], tuple[int, Digest | None]]:
-        """The facts, and the newest answer that a running agent vouches for."""
+        """Return the facts about a tag, and the time and digest of its newest verification."""
         facts, verified = [], []
         for key in self._node.keys_in_group(group):
-            if noted := parse_fact(key):
-                facts.append(noted[1])
+            if parsed := parse_fact(key):
+                facts.append(parsed[1])
             elif (element := TagElement.parse(key)) and (
                 element.word is TagFact.STORED or now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX
             ):
@@ -197,22 +199,22 @@ class ClusterTags:
         states = (SwitchElement.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
         return max((state for state in states if state), default=None)
 
-    def _take_up(self, state: SwitchElement) -> None:
+    def _adopt_switch(self, state: SwitchElement) -> None:
         if self._switch is not None:
             self._node.remove(self._switch.key)
         self._switch = state
         self._node.add(state.key)
 
-    def _say(self, element: TagElement) -> None:
-        if before := self._said.get((element.word, element.group)):
-            self._unsay(before)
-        self._said[element.word, element.group] = element
+    def _publish(self, element: TagElement) -> None:
+        if before := self._published.get((element.word, element.group)):
+            self._withdraw(before)
+        self._published[element.word, element.group] = element
         self._node.add(element.key)
-        if len(self._said) > VERIFIED_MAX:
-            self._unsay(next(iter(self._said.values())))
+        if len(self._published) > VERIFIED_MAX:
+            self._withdraw(next(iter(self._published.values())))
 
-    def _unsay(self, element: TagElement) -> None:
-        del self._said[element.word, element.group]
+    def _withdraw(self, element: TagElement) -> None:
+        del self._published[element.word, element.group]
         self._node.remove(element.key)
 
 

@@ -118,7 +118,7 @@ async def test_the_event_loop_turns_while_many_notes_are_loaded_and_published(ag
     settling, handled = asyncio.create_task(agent.notes.settle()), 0
     while not settling.done():
         await asyncio.sleep(0)
-        before, handled = handled, len(agent.notes._images) + len(agent.notes._elements)
+        before, handled = handled, len(agent.notes._images) + len(agent.notes._keys)
         assert handled - before <= STEP_ITEMS
     await settling
     assert handled == 2 * len(agent.stored)
