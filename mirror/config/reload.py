@@ -1,12 +1,12 @@
-"""The settings in force: what can be changed while the agent runs is, and nothing that is under way is dropped.
+"""Reloads the settings while the agent runs, without interrupting any pull.
 
-The configuration file, containerd's hosts.toml files and the certificates that either names are looked at every
-`POLL_S`, and read again when they changed; SIGHUP reads them at once. (A look costs some system calls. It also sees
-what notifications would not: a ConfigMap's files change by a link in another directory.) What cannot be read is told,
-changes nothing, and is tried again at each look.
+The configuration file, containerd's hosts.toml files and the certificates that they name are checked every `POLL_S`,
+and read again if they changed. SIGHUP reloads them at once. Polling costs a few system calls, and detects changes that
+notifications would miss: a ConfigMap's files change through a link in another directory. If the files are invalid, the
+error is logged, the old settings stay, and each poll tries again.
 
-`RELOADED` names the settings that change. The others need a restart, and the log says so. The kill switch is one of
-them; it can also be thrown by hand (`mirror.admin.api.control`).
+`RELOADED` lists the settings that take effect this way. The others need a restart, and the log says so. The kill switch
+`mirroring` is reloaded too, and a command can also change it (`mirror.admin.api.control`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from mirror.upstream.endpoints import ExistingHosts
 
 POLL_S: Final = 2.0
-"""Less sees a change sooner, at some system calls a second more."""
+"""How often the files are checked. A smaller value detects changes sooner, and costs more system calls."""
 
 RELOADED: Final = frozenset(
     {
@@ -56,9 +56,9 @@ log = logging.getLogger("mirror.live")
 
 
 class LiveSettings:
-    """`settings` at first, and then what `load` gives (it raises `SettingsError`). `file` is where they come from.
+    """The current settings: `settings` at first, and later what `load` returns for `file`.
 
-    Making one reads the hosts.toml files, and blocks while it does.
+    `load` raises `SettingsError` for invalid settings. The constructor blocks while it reads the hosts.toml files.
     """
 
     def __init__(
@@ -68,88 +68,88 @@ class LiveSettings:
         self._load = load
         self._file = file
         self._observer = observer
-        self._wanted = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self._refusal = ""
-        """Why what the files say is not in force."""
+        """Why the last reload failed, or "" if it succeeded."""
         self._mirroring = settings.mirroring
         self._policy = Policy()
         self.registries = Registries({})
-        self._apply(settings, _taken(settings))
+        self._apply(settings, _existing_hosts(settings))
 
     @property
     def settings(self) -> Settings:
-        """What the files say now; of it only what `RELOADED` names is in force without a restart."""
+        """The last valid settings from the files. Only those in `RELOADED` take effect without a restart."""
         return self._settings
 
     @property
     def policy(self) -> Policy:
-        """The rules in force."""
+        """The current rules for registries."""
         return self._policy
 
     def reloaded(self) -> dict[str, object]:
-        """The values in force of the settings that change without a restart."""
+        """Return the effective values of the settings in `RELOADED`."""
         return {name: getattr(self._settings, name) for name in RELOADED} | {"mirroring": self._mirroring}
 
     def state(self) -> dict[str, Any]:
-        """Where the settings differ from the `file`: why it is `refused`, and which settings `need_restart`."""
+        """Return the `file`, why its last reload was `refused`, and which changed settings `need_restart`."""
         return {"file": str(self._file or ""), "refused": self._refusal, "need_restart": self._need_restart()}
 
     @property
     def mirroring(self) -> bool:
-        """Whether anything is mirrored, as far as this agent's own kill switch goes."""
+        """Whether this agent's own kill switch allows mirroring."""
         return self._mirroring
 
     def switch(self, *, on: bool) -> None:
-        """Throw the kill switch, until it is thrown again or the setting changes."""
+        """Switch mirroring on or off, until the next call or until the setting changes in the file."""
         if on != self._mirroring:
             log.warning("mirroring is %s", "on" if on else "off: every pull is answered with 404")
         self._mirroring = on
         self._policy = replace(self._policy, mirroring=on)
 
     def protect(self, others: Protection) -> None:
-        """Protect also what other members do."""
+        """Also protect the registries that other members protect."""
         if others != self._policy.others:
             self._policy = replace(self._policy, others=others)
 
     def reload(self) -> None:
-        """Read the settings again, soon."""
-        self._wanted.set()
+        """Make `watch` read the settings again."""
+        self._reload_requested.set()
 
     async def watch(self) -> None:
-        """Keep to what the files say, for as long as the agent runs."""
+        """Reload the settings whenever the files change, until cancelled."""
         seen = await in_thread_or_here(self._signature)
-        await self._read_again(only_changes=True)  # the files were read before the agent started, which takes seconds
+        await self._read_again(only_changes=True)  # the files may have changed while the agent started
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), to_tick(POLL_S))
+                await asyncio.wait_for(self._reload_requested.wait(), to_tick(POLL_S))
             now = await in_thread_or_here(self._signature)
-            if self._wanted.is_set() or now != seen:
-                self._wanted.clear()
-                # What changes while this is read is read again at the next look, and so are files that are new to us.
+            if self._reload_requested.is_set() or now != seen:
+                self._reload_requested.clear()
+                # The next poll catches changes during this reload, and files that the new settings add.
                 seen = now
                 await self._read_again()
             elif self._refusal:
-                # It can be for a file that only the refused settings name: that one is not among those looked at.
-                await self._read_again(told=self._refusal)
+                # The error may be in a file that only the refused settings name, and that file is not polled.
+                await self._read_again(logged=self._refusal)
 
-    async def _read_again(self, told: str = "", *, only_changes: bool = False) -> None:
-        """Put in force what the files say; a refusal that was `told` already is not told again."""
+    async def _read_again(self, logged: str = "", *, only_changes: bool = False) -> None:
+        """Load and apply the settings. An error that equals `logged` is not logged again."""
         try:
             settings = await in_thread_or_here(self._load)
         except SettingsError as error:
             self._refusal = str(error)
-            if self._refusal != told:
+            if self._refusal != logged:
                 self._observer.reloaded(good=False)
                 log.error("the settings stay as they are: %s", error)
             return
         self._refusal = ""
-        taken = await in_thread_or_here(_taken, settings)
-        if only_changes and (settings, taken) == (self._settings, self._taken):
+        existing = await in_thread_or_here(_existing_hosts, settings)
+        if only_changes and (settings, existing) == (self._settings, self._existing_hosts):
             return
         if settings.mirroring != self._settings.mirroring:
             self._mirroring = settings.mirroring
         waiting = self._need_restart()
-        self._apply(settings, taken)
+        self._apply(settings, existing)
         for name in self._need_restart():
             if name not in waiting:
                 log.warning("%s has changed: that needs a restart", name)
@@ -160,23 +160,23 @@ class LiveSettings:
         names = (setting.name for setting in fields(Settings) if setting.name not in RELOADED)
         return [name for name in names if getattr(self._settings, name) != getattr(self._at_start, name)]
 
-    def _apply(self, settings: Settings, taken: Mapping[str, ExistingHosts]) -> None:
-        self._settings, self._taken = settings, taken
+    def _apply(self, settings: Settings, existing: Mapping[str, ExistingHosts]) -> None:
+        self._settings, self._existing_hosts = settings, existing
         for remark in other_names(settings.registries):
             log.warning("%s", remark)
         rules = {name: each.policy for name, each in settings.registries.items()}
         self._policy = Policy(rules, others=self._policy.others)
-        places = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
-        self.registries.replace(places, taken, self._is_protected)
+        endpoints_by_name = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
+        self.registries.replace(endpoints_by_name, existing, self._is_protected)
         logging.getLogger().setLevel(settings.log_level.upper())
         self.switch(on=self._mirroring)
 
     def _is_protected(self, registry: str) -> bool:
-        """As of now: what others protect changes without a change of the files."""
+        """Ask the current policy, which also changes when other members protect a registry."""
         return self._policy.is_protected(registry)
 
     def _signature(self) -> frozenset[tuple[Path, int, int]]:
-        """What tells whether a file changed. Blocks."""
+        """Return the modification time and inode of each watched file. Blocks."""
         files = [self._file] if self._file else []
         files += [*host_files(self._settings.registries_dir), *self.registries.files]
         states = set()
@@ -187,5 +187,5 @@ class LiveSettings:
         return frozenset(states)
 
 
-def _taken(settings: Settings) -> Mapping[str, ExistingHosts]:
+def _existing_hosts(settings: Settings) -> Mapping[str, ExistingHosts]:
     return take_over(settings.registries_dir, settings.client_port)

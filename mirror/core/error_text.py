@@ -1,6 +1,6 @@
-"""What the system or a library reports, in words for people: `in_words(error)`.
+"""Turns exceptions from the operating system and from libraries into short, readable messages (`in_words`).
 
-aiohttp is slow to load, so its errors are known by their names and attributes.
+aiohttp is slow to import, so its exceptions are recognized by their names and attributes.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ _CONNECTION: Final = {
 }
 _NUMBER: Final = re.compile(r"\[Errno (\d+)\]")
 _OF_GRPC: Final = re.compile(r"failed to connect to all addresses; last error: .* error: ")
-"""What stands before the system's own words."""
+"""The prefix that gRPC puts before the operating system's message."""
 _DISCONNECTED: Final = "ServerDisconnectedError"
 
 
 def in_words(error: BaseException, *, with_file: bool = True) -> str:
-    """An error in one line; what is not known here says what it says itself, or else its kind.
+    """Return a one-line message for an exception. An unknown one yields its own text, or else its class name.
 
-    It begins with the file that it is about, if there is one, unless that is named already (`with_file`).
+    The message starts with the name of the affected file, if there is one. Pass `with_file=False` if the caller already
+    names it.
     """
     host, port = getattr(error, "host", None), getattr(error, "port", None)
     to = f" to {f'[{host}]' if ':' in str(host) else host}:{port}" if host and port else ""
@@ -43,28 +44,28 @@ def in_words(error: BaseException, *, with_file: bool = True) -> str:
         return _of_openssl(cause, to)
     if isinstance(cause, OSError):
         return _of_system(cause, to, with_file=with_file)
-    return f"it is not {cause.encoding.upper()}" if isinstance(cause, UnicodeDecodeError) else _own(cause)
+    return f"it is not {cause.encoding.upper()}" if isinstance(cause, UnicodeDecodeError) else _own_message(cause)
 
 
-def _own(error: BaseException) -> str:
-    if callable(details := getattr(error, "details", None)):  # of gRPC
+def _own_message(error: BaseException) -> str:
+    if callable(details := getattr(error, "details", None)):  # a gRPC error
         return _OF_GRPC.sub("", str(details() or "it gives no reason"))
     return str(error) or type(error).__name__
 
 
 def _of_openssl(error: Any, to: str) -> str:
-    if trouble := getattr(error, "verify_message", None):
-        return f"the certificate is not trusted: {trouble}"
-    trouble = error.reason.replace("_", " ").lower() if error.reason else "it is not valid PEM"
-    return f"TLS failed{to}: {trouble}" if to else trouble
+    if problem := getattr(error, "verify_message", None):
+        return f"the certificate is not trusted: {problem}"
+    problem = error.reason.replace("_", " ").lower() if error.reason else "it is not valid PEM"
+    return f"TLS failed{to}: {problem}" if to else problem
 
 
 def _of_system(error: OSError, to: str, *, with_file: bool) -> str:
-    # A name with several addresses, of which each failed in another way, has no number of its own.
+    # If the addresses of a host failed in different ways, the error numbers appear only in the text.
     numbers = {error.errno} if error.errno else set(map(int, _NUMBER.findall(str(error))))
-    if not error.filename and (words := next((_CONNECTION[each] for each in _CONNECTION if each in numbers), "")):
-        return words.format(to=to)
-    if not error.errno or error.strerror != os.strerror(error.errno):  # whoever raised it has better words
-        return str(error.strerror or _own(error))
+    if not error.filename and (template := next((_CONNECTION[each] for each in _CONNECTION if each in numbers), "")):
+        return template.format(to=to)
+    if not error.errno or error.strerror != os.strerror(error.errno):  # the error has a more specific message
+        return str(error.strerror or _own_message(error))
     file = error.filename if with_file and isinstance(error.filename, str | bytes | os.PathLike) else ""
     return f"{os.fsdecode(file)}: " * bool(file) + os.strerror(error.errno)

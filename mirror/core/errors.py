@@ -1,9 +1,8 @@
-"""What can go wrong between a request and its bytes, and the one table that says it in OCI's words.
+"""The exceptions for a request that cannot be served, and the table of OCI error codes and their HTTP statuses.
 
-A *source* raises one of the `SourceError` family; `mirror.pull.oci_api.endpoints` turns it into a status and the JSON
-error body of the distribution specification. Which answer makes a runtime go on elsewhere, and which makes its pull
-fail, was measured on real containerd: 404 and 503 send it to the registry itself for this object, while a 429 is
-repeated six times at once, so a 429 is never given.
+A *source* raises a subclass of `SourceError`. `mirror.pull.oci_api.endpoints` turns it into a status and the JSON error
+body of the distribution specification. The statuses were chosen by testing real containerd: after a 404 or 503 it
+fetches the object from the registry itself. It retries a 429 six times without a pause, so the agent never sends one.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ def error_body(code: Code, message: str) -> bytes:
 
 
 class RequestError(Exception):
-    """The request itself cannot be answered by any source; says why in OCI's words. Nothing was changed."""
+    """The request itself is invalid or not allowed, so no source is tried. Nothing was changed."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -65,21 +64,21 @@ class RequestError(Exception):
 
 
 class SourceError(Exception):
-    """A source could not give what was asked. Nothing was changed; another source may do better."""
+    """A source could not serve the request. Nothing was changed, and another source may succeed."""
 
 
 class NotFoundError(SourceError):
-    """The source answered, and does not have the object."""
+    """The source responded that it does not have the object."""
 
 
 class UnusableError(SourceError):
-    """The source answered, and its answer cannot be passed on whole."""
+    """The source responded, but its response cannot be forwarded completely."""
 
 
 class UnavailableError(SourceError):
-    """The source did not answer in time, broke off, or answered what cannot be used.
+    """The source timed out, broke off, or sent an invalid response.
 
-    `retry_s` is how long the source wants to be left alone; 0 when it said nothing of the kind.
+    `retry_s` is how long the source asked clients to wait before a retry, or 0 if it did not.
     """
 
     def __init__(self, message: str = "", retry_s: float = 0.0) -> None:
@@ -92,13 +91,13 @@ class NoBodyError(UnavailableError):
 
 
 class NotYetError(UnavailableError):
-    """The object is on its way, and its first bytes have not come yet: it is worth asking again at once."""
+    """The object is being downloaded, but its first bytes have not arrived. The caller can retry at once."""
 
 
 class FullError(UnavailableError):
-    """All upload slots of a peer are taken, which is no fault of it; it names others.
+    """All upload slots of a peer are in use, which is not a fault. `alternatives` are other members to try.
 
-    `in_pieces`: so many want the object that it is to be taken in pieces (`mirror.p2p.pieces`).
+    `in_pieces` means that the object is in such demand that it should be downloaded in pieces (`mirror.p2p.pieces`).
     """
 
     def __init__(self, alternatives: tuple[str, ...], *, in_pieces: bool = False) -> None:
@@ -108,15 +107,18 @@ class FullError(UnavailableError):
 
 
 class OverQuotaError(UnavailableError):
-    """The registry has had enough for now (429, or 503 with a time to come back)."""
+    """The registry is rate limiting: it sent 429, or 503 with Retry-After."""
 
 
 class NoSourceLeftError(UnavailableError):
-    """Bytes broke off, and no source goes on with them: trying again at once is of no use."""
+    """A download broke off, and no other source can continue it. An immediate retry will not help."""
 
 
 class LeftBehindError(UnavailableError):
-    """Others went on without this reader, for whom they waited too long; who gives the bytes did nothing wrong."""
+    """The transfer can no longer serve this reader, for example because the reader was too slow.
+
+    The source is not at fault.
+    """
 
 
 class TooSlowError(UnavailableError):
@@ -132,18 +134,21 @@ class TooSlowError(UnavailableError):
 
 
 class PieceEndedError(UnavailableError):
-    """A piece was passed on while it came, and comes no further. That is routine: its taker asks another node."""
+    """A peer was forwarding a piece while receiving it, and its own download ended.
+
+    This is routine: the downloader requests the piece from another node.
+    """
 
 
 class CorruptError(UnavailableError):
-    """The source gave bytes that do not have the digest they were asked by."""
+    """The bytes from the source do not match the requested digest."""
 
 
 @dataclass(eq=False)
 class RefusedError(SourceError):
-    """The registry said no to this client: its answer goes back as it came, and to nobody else.
+    """The registry refused this client. Its response is returned unchanged, and never shared with other clients.
 
-    `headers` are those that the client needs to act on it (the whole WWW-Authenticate challenge, say).
+    `headers` are those that the client needs to react, such as the complete WWW-Authenticate challenge.
     """
 
     status: int
@@ -155,11 +160,11 @@ class RefusedError(SourceError):
 
     @property
     def has_challenge(self) -> bool:
-        """Whether it says how to log in."""
+        """Whether the response is a 401 with a WWW-Authenticate challenge."""
         return self.status == 401 and any(_is_challenge(name) for name, _ in self.headers)
 
     def without_challenge(self) -> RefusedError:
-        """The same, for a client that should not try again."""
+        """Return a copy without the challenge, for a client that should not retry."""
         return replace(self, headers=tuple(each for each in self.headers if not _is_challenge(each[0])))
 
 
@@ -168,5 +173,5 @@ def _is_challenge(name: str) -> bool:
 
 
 def without_credentials(text: str) -> str:
-    """A text whose URLs let nobody in: without names and passwords, and without queries, which may have tokens."""
+    """Remove user names, passwords and queries, which may contain tokens, from the URLs in a text."""
     return _QUERY.sub(r"\1...", _USER.sub("", text)) if "://" in text else text

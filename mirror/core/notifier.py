@@ -9,6 +9,6 @@ class Notifier(asyncio.Event):
     """Wakes the tasks that are waiting now. Unlike an event, it does not stay set."""
 
     def notify(self) -> None:
-        """Wake them."""
+        """Wake all waiting tasks."""
         self.set()
         self.clear()

@@ -1,10 +1,10 @@
-"""The words of the OCI distribution specification, as types that prove they were checked.
+"""The types of the OCI distribution specification: digests, tags, repositories, descriptors and byte ranges.
 
-Every value here is made by `parse`, which refuses what the grammar of the specification refuses, so code
-behind it never checks again. Nothing here does I/O.
+Values from outside are created with `parse`, which enforces the specification's grammar, so other code never has to
+validate them again. This module does no I/O.
 
-Sources: OCI distribution-spec 1.1 ("Pull", grammar of <name> and <reference>), OCI image-spec 1.1
-(descriptor.md, "Digests"), RFC 9110 section 14 (Range).
+Sources: OCI distribution-spec 1.1 ("Pull", grammar of <name> and <reference>), OCI image-spec 1.1 (descriptor.md,
+"Digests"), RFC 9110 section 14 (Range).
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 """The specification's recommended limit; a larger manifest is refused wherever it comes from."""
 
 SMALL_BYTES_MAX: Final = 64 * 1024
-"""Objects up to this size travel in a coordinator's answer itself: manifests and configs, for the most part."""
+"""Objects up to this size, mostly manifests and configurations, are sent inside a coordinator's response."""
 NAME_CHARACTERS_MAX: Final = 255
 DOCKER_HUB: Final = "docker.io"
 RANGE_DIGITS_MAX: Final = 18
 
 JSON_VALUES_MAX: Final = 250_000
-"""In a manifest or an image configuration. 4 MiB of real descriptors have about 150,000, and 4 MiB of empty ones would
-take hundreds of megabytes to parse."""
+"""The maximum number of JSON values in a manifest or an image configuration. 4 MiB of real descriptors have about
+150,000, while 4 MiB of empty ones would take hundreds of megabytes to parse.
+"""
 
 OCI_INDEX: Final = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
@@ -38,7 +39,7 @@ DOCKER_LIST: Final = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_MANIFEST: Final = "application/vnd.docker.distribution.manifest.v2+json"
 OCTET_STREAM: Final = "application/octet-stream"
 ACCEPT: Final = ", ".join([OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST, "*/*"])
-"""For manifests of all types: registries hide those of a type that was not asked for."""
+"""The Accept header for manifests of all types. Registries hide manifests whose type is not listed."""
 
 _HEX_LENGTHS: Final[Mapping[str, int]] = {"sha256": 64, "sha512": 128}
 _HEX = re.compile(r"[0-9a-f]+")
@@ -50,15 +51,15 @@ _REGISTRY = re.compile(rf"(?:{_LABEL}(?:\.{_LABEL})*|\[[0-9a-fA-F:.]{{2,45}}\])(
 
 
 class InvalidReferenceError(ValueError):
-    """A name, tag, digest or registry that the grammar refuses. Nothing was changed."""
+    """A name, tag, digest or registry does not match the grammar. Nothing was changed."""
 
 
 class InvalidDigestError(InvalidReferenceError):
-    """A digest that the grammar refuses."""
+    """A digest does not match the grammar."""
 
 
 class Hasher(Protocol):
-    """What hashlib's objects do; their own class has had several names."""
+    """The interface of hashlib's objects, whose class name differs between Python versions."""
 
     def update(self, data: bytes | bytearray | memoryview, /) -> None: ...
 
@@ -97,7 +98,7 @@ class Digest:
         return hashlib.new(self.algorithm, data).hexdigest() == self.hex
 
     def __hash__(self) -> int:
-        return hash(self.hex)  # which is itself one, and remembers its own
+        return hash(self.hex)  # a string caches its hash
 
     def __str__(self) -> str:
         return f"{self.algorithm}:{self.hex}"
@@ -166,10 +167,10 @@ def parse_name(text: str) -> str:
 
 
 def parse_image_name(text: str) -> tuple[Repository, Reference]:
-    """Read an image's name as people write it: `nginx` is `docker.io/library/nginx:latest`. A digest outranks a tag.
+    """Parse an image name in its usual short form: `nginx` is `docker.io/library/nginx:latest`.
 
-    The first component is a registry when it has a dot or a colon or is `localhost`, as everywhere since Docker.
-    A byte order mark and a carriage return, which `$(cat FILE)` leaves around a name, are ignored.
+    A digest takes precedence over a tag. As in Docker, the first component is a registry if it has a dot or a colon or
+    is `localhost`. A byte order mark and a carriage return, which `$(cat FILE)` leaves around a name, are ignored.
     """
     text = text.removeprefix("\ufeff").removesuffix("\r")
     try:
@@ -189,8 +190,8 @@ def _split_image_name(text: str) -> tuple[Repository, Reference]:
     if parse_registry(registry) == DOCKER_HUB and "/" not in rest:
         rest = f"library/{rest}"
     repository = Repository.parse(registry, rest)
-    meant = Tag.parse(tag)
-    return repository, Digest.parse(digest) if at else meant
+    parsed_tag = Tag.parse(tag)
+    return repository, Digest.parse(digest) if at else parsed_tag
 
 
 def image_name(text: str) -> str:
@@ -205,7 +206,7 @@ def is_registry(component: str) -> bool:
 
 
 class Kind(Enum):
-    """The two kinds of object that a registry serves, as they stand in its paths."""
+    """The two kinds of object that a registry serves. The values are the segments of their URL paths."""
 
     MANIFEST = "manifests"
     BLOB = "blobs"
@@ -213,7 +214,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """What is known of an object before its bytes: type, digest, and size in bytes (None: not told)."""
+    """An object's media type, digest and size in bytes. The size is None if the source did not report it."""
 
     media_type: str
     digest: Digest
@@ -222,7 +223,7 @@ class Descriptor:
 
 @dataclass(frozen=True, slots=True)
 class ByteRange:
-    """One byte range as asked for: `first-last`, `first-` (last is None) or the last `suffix` bytes."""
+    """One requested byte range: `first-last`, `first-` (`last` is None), or the last `suffix` bytes."""
 
     first: int = 0
     last: int | None = None
@@ -230,7 +231,7 @@ class ByteRange:
 
     @classmethod
     def parse(cls, header: str | None) -> ByteRange | None:
-        """Read a Range header; what RFC 9110 lets a server ignore (several ranges, other units) is None."""
+        """Parse a Range header. Returns None for any that RFC 9110 lets a server ignore, such as multiple ranges."""
         unit, separator, spec = (header or "").partition("=")
         if unit.strip().lower() != "bytes" or not separator:
             return None
@@ -251,13 +252,13 @@ class ByteRange:
         return cls(first=offset)
 
     def resolve(self, size: int) -> range:
-        """The positions meant in an object of `size` bytes; empty when none of them exists (416)."""
+        """Return the positions that the range selects in an object of `size` bytes. Empty means status 416."""
         if self.suffix is not None:
             return range(max(0, size - self.suffix), size)
         return range(self.first, size if self.last is None else min(self.last + 1, size))
 
     def closed(self, size: int | None) -> ByteRange:
-        """The same part of an object of `size` bytes with its last position, which some servers want to be told."""
+        """Return the range with an explicit last position for an object of `size` bytes, which some servers require."""
         if size is None or self.last is not None or self.suffix is not None or self.first >= size:
             return self
         return ByteRange(self.first, size - 1)
@@ -281,10 +282,10 @@ def check_json_size(data: bytes) -> bytes:
 
 
 def manifest_media_type(data: bytes) -> str | None:
-    """The media type of a manifest from its own bytes, or None when they are no manifest.
+    """Return a manifest's media type from its bytes, or None if they are not a manifest.
 
-    Content stores keep no media types, so it is read back: from `mediaType` where the manifest has one, else
-    from its shape, as image-spec's "Compatibility" notes tell the two apart.
+    Content stores do not keep media types. The type comes from the `mediaType` field if there is one, and otherwise
+    from the document's structure, as image-spec's "Compatibility" notes describe.
     """
     try:
         document = json.loads(check_json_size(data))

@@ -1,4 +1,4 @@
-"""A text without what editors and people add to it, for files and pages that have no format of their own."""
+"""Strips comments, blank lines and a byte order mark from simple text files, such as lists of seeds or images."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import re
 from typing import Final
 
 BYTE_ORDER_MARK: Final = "\ufeff"
-"""What some editors put in front of a text. It says nothing."""
+"""Some editors put this at the start of a file."""
 
 _COMMENT: Final = re.compile(r"(?:^|(?<=\s))#.*")
 
 
 def plain_text(text: str) -> str:
-    """The lines that say something, without white space around them. A comment begins with a `#` after white space."""
+    """Return the non-empty lines, stripped. A comment starts with `#` at the start of a line or after white space."""
     lines = (_COMMENT.sub("", line).strip() for line in text.removeprefix(BYTE_ORDER_MARK).splitlines())
     return "\n".join(line for line in lines if line)

@@ -1,7 +1,8 @@
-"""Work that blocks, done by threads of the event loop: either its caller gets the result, or it is never begun.
+"""Runs blocking work in threads, with a guarantee: if the caller is told that no thread is available, the work never
+runs.
 
-`asyncio.to_thread` does not promise that. When Python cannot start a thread, it raises after the work was queued, and
-another thread does it later: to a file that was given up, or a descriptor whose number is another's by then.
+`asyncio.to_thread` lacks that guarantee. If Python cannot start a thread, it raises after it has queued the work, and
+another thread runs the work later. By then its file may be discarded, or its descriptor number reused.
 """
 
 from __future__ import annotations
@@ -22,19 +23,22 @@ T = TypeVar("T")
 
 
 class NoThreadError(OSError):
-    """The work could not be given to a thread. It was not begun, and will not be."""
+    """No thread was available. The work has not started, and never will."""
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Do blocking work in a thread; what it returns or raises. Raises `NoThreadError`.
+    """Run blocking work in a thread, and return its result. Raises `NoThreadError`, or what the work raises.
 
-    Work that has begun goes on when the caller is cancelled.
+    Work that has started continues if the caller is cancelled.
     """
     return await begin_in_thread(None, partial(work, *args, **kwargs))
 
 
 async def in_thread_or_here(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """The same for what has to be done, such as closing a file: without a thread, the event loop waits for it."""
+    """Like `in_thread`, but run the work on the event loop if no thread is available.
+
+    Use it for work that must not be skipped, such as closing a file.
+    """
     try:
         return await in_thread(work, *args, **kwargs)
     except NoThreadError:
@@ -42,7 +46,7 @@ async def in_thread_or_here(work: Callable[P, T], *args: P.args, **kwargs: P.kwa
 
 
 def begin_in_thread(executor: Executor | None, work: Callable[[], T]) -> asyncio.Future[T]:
-    """Give work to a thread of an executor, by default of the event loop's. Raises `NoThreadError`."""
+    """Submit work to an executor, or to the event loop's default one if None. Raises `NoThreadError`."""
     result: Future[T] = Future()
     try:
         return asyncio.get_running_loop().run_in_executor(
@@ -51,11 +55,11 @@ def begin_in_thread(executor: Executor | None, work: Callable[[], T]) -> asyncio
     except (RuntimeError, MemoryError) as error:
         if result.cancel():
             raise NoThreadError(f"no thread can be had: {error}") from error
-        return asyncio.wrap_future(result)  # another thread does it already
+        return asyncio.wrap_future(result)  # an existing thread has already started it
 
 
 def started_threads(count: int) -> ThreadPoolExecutor:
-    """A pool of `count` threads, which all run already: no later work lacks one. Raises `RuntimeError`."""
+    """Return a pool whose `count` threads are already running, so later work never lacks one. Raises `RuntimeError`."""
     pool = ThreadPoolExecutor(count, thread_name_prefix="work")
     all_started = threading.Event()
     try:
@@ -68,7 +72,7 @@ def started_threads(count: int) -> ThreadPoolExecutor:
 
 def _work(result: Future[T], work: Callable[[], T]) -> T:
     if not result.set_running_or_notify_cancel():
-        raise NoThreadError("it was given up")  # to nobody
+        raise NoThreadError("it was given up")  # no caller sees this
     try:
         done = work()
     except BaseException as error:

@@ -1,6 +1,6 @@
-"""When those that look at something now and then do so: together, since to wake costs more than to look.
+"""Aligns periodic tasks to the wall clock, so that they wake up together. Waking costs more than a typical check.
 
-Heartbeats go out, and come from the other nodes, at these moments as well.
+Gossip's heartbeats are sent, and arrive from other nodes, at the same moments.
 """
 
 from __future__ import annotations
@@ -11,6 +11,6 @@ from gossip.protocol.ticks import next_tick
 
 
 def to_tick(period_s: float) -> float:
-    """The seconds until a multiple of a period on the wall clock: the period itself for who slept until one."""
+    """Return the seconds until the next multiple of `period_s` on the wall clock. Just after one, that is a period."""
     now = time.time()
     return next_tick(now, period_s) - now

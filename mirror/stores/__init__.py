@@ -1,8 +1,8 @@
-"""This node's own images as a source.
+"""Serves the images that this node already has.
 
 A store is a `Source` that also reports what is added and removed (`watch`), so that the cluster's index lists exactly
-what this node can serve: complete, committed content. `containerd` reads what the node's containerd has, and stores
-nothing itself. `oci_layout` keeps what passes through the agent in an OCI image layout directory.
+what this node can serve: complete, committed content. `containerd` reads the content of the node's containerd, and
+stores nothing itself. `oci_layout` caches what passes through the agent in an OCI image layout directory.
 
 Read `Store` in this file first.
 """
@@ -32,14 +32,14 @@ class ContentAdded:
 
 @dataclass(frozen=True, slots=True)
 class ContentRemoved:
-    """An object is gone."""
+    """An object was removed from the store."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class TagSet:
-    """The store knows that a tag means a manifest; `at` is when it learned so, in seconds of Unix time."""
+    """A tag in the store points to a manifest. `at` is when the store learned that, in seconds of Unix time."""
 
     repository: Repository
     tag: Tag
@@ -49,7 +49,7 @@ class TagSet:
 
 @dataclass(frozen=True, slots=True)
 class TagRemoved:
-    """The store no longer knows the tag."""
+    """A tag was removed from the store."""
 
     repository: Repository
     tag: Tag
@@ -59,71 +59,71 @@ StoreEvent = ContentAdded | ContentRemoved | TagSet | TagRemoved
 
 
 class Ingest(Protocol):
-    """An object on its way into a file: written in order, read as it grows, then committed or given up."""
+    """An object that is being written to a file. It can be read while it grows, and is then committed or aborted."""
 
     @property
     def keeps(self) -> bool:
-        """Whether a store wants the object, whoever else does."""
+        """Whether a store keeps the object, so that it is worth completing even without a reader."""
         ...
 
     @property
     def verifies(self) -> bool:
-        """Whether `commit` finds wrong bytes out."""
+        """Whether `commit` checks the digest."""
         ...
 
     @property
     def written(self) -> int:
-        """How many bytes are there, from the first on; nothing beyond them was put there as a whole."""
+        """The number of contiguous bytes from the start. Bytes from `put` are only included after `extend`."""
         ...
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
-        """Add bytes; False when they were not written, and nothing more will be (the disk is full)."""
+        """Append bytes. Returns False if they were not written and no more will be, as on a full disk."""
         ...
 
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Add what has come on a non-blocking connection, at most `wanted` bytes; how many, 0 at the stream's end.
+        """Append up to `wanted` bytes from a non-blocking connection. Returns their number, or 0 at its end.
 
-        Raises `BlockingIOError` when nothing has come, `mirror.core.content.socket_to_file.NoRoomError` when nothing
-        more will be written, and `OSError` when the connection failed. Nobody else may use the connection meanwhile,
-        nor close it.
+        Raises `BlockingIOError` if no bytes are available, `mirror.core.content.socket_to_file.NoRoomError` if no more
+        will be written, and `OSError` if the connection failed. No other task may use or close the connection during
+        the call.
         """
         ...
 
     def take_from(self, connection: socket.socket, wanted: int) -> int:
-        """The same for a thread: it blocks."""
+        """The blocking form of `write_from`, for use in a thread."""
         ...
 
     async def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond those that are `written`: there may be gaps before them. Raises `OSError`."""
+        """Write bytes at a position beyond `written`, which may leave a gap before them. Raises `OSError`."""
         ...
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what has come on a connection, as `write_from`; several may do so at a time."""
+        """Like `write_from`, but write at `position` as `put` does. Several calls may run at once."""
         ...
 
     async def extend(self, stop: int) -> bool:
-        """What was put there counts as written now, up to `stop`; False when it cannot be read."""
+        """Advance `written` to `stop`, over bytes from `put`. Returns False if they cannot be read back."""
         ...
 
     def reader(self) -> int:
-        """A descriptor on what was written, the caller's to close; after the first `write`."""
+        """Return a new file descriptor for the written bytes, which the caller must close. Requires a `write`."""
         ...
 
     async def commit(self) -> bool:
-        """Verify and keep the object; whether it is now in the store. Raises `CorruptError` for wrong bytes."""
+        """Verify and keep the object. Returns whether it is in the store. Raises `CorruptError` for wrong bytes."""
         ...
 
     async def abort(self) -> None:
-        """Give the object up and free its space; does nothing after `commit`."""
+        """Discard the object and free its space. Does nothing after `commit`."""
         ...
 
 
 class Holdings(Source, Protocol):
-    """What this node has, as a pull sees it."""
+    """The read-only part of a store, which is all that a pull needs."""
 
     @property
     def keeps(self) -> bool:
-        """Whether what passes through is kept here."""
+        """Whether the store keeps the objects that pass through the agent."""
         ...
 
 
@@ -131,34 +131,34 @@ class Store(Holdings, Notebook, Protocol):
     """This node's own content."""
 
     def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """What the store has, then every change, in batches; the first batch is the whole listing.
+        """Yield the store's content, and then every change, in batches. The first batch is the complete listing.
 
-        It never ends by itself: it outlives restarts of the runtime behind the store, and after anything missed
-        it yields the difference to what it said before. Each element is told once when it comes and once when
-        it goes. When there are very many, the latest come last. One watcher at a time.
+        The stream never ends by itself. It survives restarts of the runtime behind the store, and after missing events
+        it yields the difference from its last state. Each object or tag is reported once when it appears and once when
+        it disappears. In a very large batch, the newest come last. Only one watcher is allowed at a time.
         """
         ...
 
     @property
     def answering_since(self) -> float | None:
-        """Since when (`time.monotonic`) the runtime that commits into this store answers; None: it does not."""
+        """Since when (`time.monotonic`) the runtime that commits to this store has been responding, or None."""
         ...
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
-        """The repositories that an object is known to belong to; none for one that is nobody's, or not here.
+        """Return the repositories that an object is known to come from. The set is empty if unknown or absent.
 
-        Raises `UnavailableError` when that cannot be found out now.
+        Raises `UnavailableError` if that cannot be determined now.
         """
         ...
 
     async def referring(self, subject: Digest) -> Mapping[Digest, bytes]:
-        """The manifests in the store that refer to another one, with their bytes; see `mirror.stores.referring`."""
+        """Return the stored manifests that have this `subject`, with their bytes. See `mirror.stores.referring`."""
         ...
 
     async def ingest(self, request: Request, size: int) -> Ingest | None:
-        """Start keeping an object of `size` bytes that passes through; None when this store does not."""
+        """Start to store an object of `size` bytes that passes through. Returns None if the store declines it."""
         ...
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Take note that upstream says `request`'s tag means `digest`; stores that keep nothing ignore it."""
+        """Record that the registry resolved the request's tag to `digest`. Stores that keep nothing ignore this."""
         ...

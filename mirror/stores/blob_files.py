@@ -1,4 +1,4 @@
-"""Files named by their digest, as both containerd and an OCI layout keep them: `blobs/sha256/<hex>`."""
+"""Functions for files that are named by digest, `blobs/sha256/<hex>`, as in containerd and in an OCI layout."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NAMES: Final = {"sha256": re.compile("[0-9a-f]{64}"), "sha512": re.compile("[0-
 
 
 def digest_of(algorithm: str, name: str) -> Digest | None:
-    """The digest that a file `blobs/<algorithm>/<name>` stands for, or None when its name is no digest."""
+    """Return the digest of the file `blobs/<algorithm>/<name>`, or None if its name is not a digest."""
     try:
         return Digest.parse(f"{algorithm}:{name}")
     except InvalidReferenceError:
@@ -31,9 +31,9 @@ def digest_of(algorithm: str, name: str) -> Digest | None:
 
 
 def names_in(directory: Path) -> set[str]:
-    """The names of the files in a directory `blobs/<algorithm>` that are digests; none without a directory. Blocks.
+    """Return the file names in `blobs/<algorithm>` that are valid hashes, or none if it does not exist. Blocks.
 
-    A node may have 100,000, and little CPU. Texts take it a third of what `Digest`s do.
+    A node can have 100,000 blobs and little CPU, so this returns strings: they cost a third of what `Digest`s do.
     """
     try:
         return set(filter(_NAMES[directory.name].fullmatch, os.listdir(directory)))  # noqa: PTH208
@@ -43,7 +43,7 @@ def names_in(directory: Path) -> set[str]:
 
 @contextmanager
 def without_collections() -> Iterator[None]:
-    """For making very many objects that stay: the garbage collector would look at all of them, and hold the loop."""
+    """Suspend garbage collection while many long-lived objects are created, because it would block the event loop."""
     gc.disable()
     try:
         yield
@@ -53,16 +53,16 @@ def without_collections() -> Iterator[None]:
 
 
 def latest_last(blobs: Path, digests: Iterable[Digest]) -> list[Digest]:
-    """Objects below `blobs` in the order in which they came. Blocks, for some microseconds for each."""
+    """Sort the objects below `blobs` by modification time, oldest first. Blocks for a few microseconds each."""
 
-    def came_at(digest: Digest) -> int:
+    def modified_at(digest: Digest) -> int:
         try:
-            return os.stat(f"{root}/{digest.algorithm}/{digest.hex}").st_mtime_ns  # noqa: PTH116 (a path takes longer)
+            return os.stat(f"{root}/{digest.algorithm}/{digest.hex}").st_mtime_ns  # noqa: PTH116 (Path is slower)
         except OSError:
-            return 0  # it went meanwhile
+            return 0  # it was deleted in the meantime
 
     root = str(blobs)
-    return sorted(digests, key=came_at)
+    return sorted(digests, key=modified_at)
 
 
 @contextmanager
@@ -76,9 +76,9 @@ def closed_on_failure(descriptor: int) -> Iterator[None]:
 
 
 async def open_in_thread(open_file: Callable[[], T], threads: Executor | None = None) -> T:
-    """What `open_file` returns, whose first part is a descriptor.
+    """Call `open_file` in a thread. It returns None, or a tuple that starts with a file descriptor.
 
-    If the caller is cancelled meanwhile, it is closed: clients hang up all the time, and none may cost a descriptor.
+    If the caller is cancelled first, the descriptor is closed. Clients disconnect often, and that must not leak one.
     """
     opening = begin_in_thread(threads, open_file)
     try:

@@ -1,7 +1,7 @@
-"""What a store has of an image: for which platforms, and whether other nodes could pull all of it from here.
+"""Determines for which platforms a store has an image, and whether other nodes could pull all of it from here.
 
-A manifest proves neither. An archive may list platforms that it does not contain. containerd fetches no layer whose
-files it has unpacked already, and with `discard_unpacked_layers` it deletes the others.
+The manifest alone proves neither. An archive may list platforms that it does not contain. containerd does not fetch a
+layer that it has already unpacked, and with `discard_unpacked_layers` it deletes the layers that it did fetch.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 ENTRIES_MAX: Final = 64
-"""How many entries of an index are read."""
+"""The maximum number of entries that are read from an index."""
 PLATFORMS_MAX: Final = 12
 _PLATFORM: Final = re.compile(r"[a-z0-9_./-]{1,20}")
 
 
 class Inventory(NamedTuple):
-    """An image in a store. When one of its `parts` comes or goes, the inventory has to be taken again."""
+    """What a store has of an image. It must be taken again when one of its `parts` is added or removed."""
 
     platforms: tuple[str, ...]
     complete: bool
@@ -90,6 +90,6 @@ def _platform(entry: Described) -> str:
 
 
 def _names(platforms: Iterable[str]) -> tuple[str, ...]:
-    """Names that are fit to publish; none if the image runs anywhere, or on too many platforms to list."""
+    """Return the platform names to publish: none if the image runs anywhere, or on too many platforms to list."""
     names = {name if not name or _PLATFORM.fullmatch(name) else "unknown/unknown" for name in platforms}
     return () if "" in names or len(names) > PLATFORMS_MAX else tuple(sorted(names))

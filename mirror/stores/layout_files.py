@@ -1,15 +1,14 @@
-"""The files of an OCI image layout directory: what is asked of the disk, and nothing remembered.
+"""Reads and writes the files of an OCI image layout directory. `oci_layout` keeps the state in memory.
 
-Every method here blocks, so the store calls them in threads. Files are completed in a directory of our own
-beside `blobs/` and renamed into place: whoever lists `blobs/` never sees half a blob.
+The methods block, so the store calls them in threads. A file is written in a private directory next to `blobs/` and
+then renamed into place, so `blobs/` never contains a partial blob.
 
-Nothing is synced to the disk at a commit. A layout is a cache: what a power cut takes is fetched again. What a
-power cut can leave behind is a complete name on incomplete bytes, and only for what was written in the last
-half minute or so, because the kernel writes back older pages by itself. So `scan` hashes just those files, and
-only when the machine was started since.
+A commit does not sync to disk, because a layout is a cache and lost blobs are fetched again. A power failure can still
+leave incomplete bytes under a final name. That only affects the last half minute or so of writes, since the kernel
+writes back older pages by itself. So `scan` hashes just the files that were written last before the machine booted.
 
-Nobody but the agent's user reads the directory: whose images these are a file system cannot ask. A store of an earlier
-release is closed when it is opened.
+Only the agent's user can read the directory, because a file system cannot check who may pull a private image. The
+permissions of a store from an earlier release are tightened when it is opened.
 
 Source: OCI image-spec 1.1, image-layout.md.
 """
@@ -57,16 +56,16 @@ else:
     __getattr__ = released.names_of(__name__)
 
 INDEX_BYTES_MAX: Final = 32 * 1024 * 1024
-"""A larger index.json is taken for broken."""
+"""A larger index.json is treated as broken."""
 
 UNSAFE_AGE_S: Final = 120
-"""How long bytes may stay in memory only: four times the kernel's default (`vm.dirty_expire_centisecs`)."""
+"""How long written bytes may exist only in memory: four times the kernel's default `vm.dirty_expire_centisecs`."""
 
 USE_NOTED_S: Final = 60.0
-"""How exactly the time of a blob's last use is noted: each note may have to wait for the disk."""
+"""The resolution of a blob's last-use time. Each update may have to wait for the disk."""
 
 OTHERS: Final = 0o077
-"""What a mode lets anybody do but the owner."""
+"""The permission bits for the group and for other users."""
 
 LAYOUT_VERSION: Final = "1.0.0"
 
@@ -79,7 +78,7 @@ class LayoutError(OSError):
 
 
 class FoundBlob(NamedTuple):
-    """A blob's file: when it was last used and written (seconds of Unix time), its digest and size in bytes."""
+    """A blob's file: when it was last used and written (seconds of Unix time), its digest, and its size in bytes."""
 
     used: float
     written: float
@@ -99,9 +98,9 @@ class LayoutFiles:
         self._numbers = itertools.count()
 
     def prepare(self) -> None:
-        """Make the directory a layout if it is none, and remove what a crash left. Raises `LayoutError`.
+        """Create the layout if necessary, and remove the partial files of a crash. Raises `LayoutError`.
 
-        A disk that is full keeps nobody from reading: then the file that marks a layout is written at another start.
+        A full disk does not prevent reading: the marker file `oci-layout` is then written at a later start.
         """
         marker = self.path / "oci-layout"
         version = LAYOUT_VERSION
@@ -109,7 +108,7 @@ class LayoutFiles:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for directory in (self.path, self.path / "blobs", *self.blobs, self._unfinished):
                 directory.mkdir(mode=0o700, exist_ok=True)
-                _close_to_others(directory)
+                _make_private(directory)
             for leftover in self._unfinished.iterdir():
                 leftover.unlink()
             if marker.exists() and marker.stat().st_size:
@@ -118,7 +117,7 @@ class LayoutFiles:
                 self._mark(marker)
             for file in (marker, self.index):
                 if file.exists():
-                    _close_to_others(file)
+                    _make_private(file)
         except (OSError, orjson.JSONDecodeError, AttributeError) as error:
             reason = in_words(error, with_file=False)
             raise LayoutError(f"{self.path} cannot be used as an image layout: {reason}") from error
@@ -133,7 +132,7 @@ class LayoutFiles:
             _log.warning("cannot write %s: %s", marker, error)
 
     def listing(self) -> list[FoundBlob]:
-        """Every blob, the least recently used first; what else lies there is left out with a warning."""
+        """Return all blobs, the least recently used first. Other files are skipped with a warning."""
         found: list[FoundBlob] = []
         for directory in self.blobs:
             for entry in os.scandir(directory):
@@ -141,28 +140,31 @@ class LayoutFiles:
                 if digest is None or not entry.is_file(follow_symlinks=False):
                     _log.warning("%s is not a blob and is ignored", entry.path)
                     continue
-                with suppress(FileNotFoundError):  # it went meanwhile
+                with suppress(FileNotFoundError):  # it was deleted in the meantime
                     status = entry.stat(follow_symlinks=False)
                     if status.st_mode & OTHERS:
-                        _close_to_others(entry.path)
+                        _make_private(entry.path)
                     used = max(status.st_atime, status.st_mtime)
                     found.append(FoundBlob(used, status.st_mtime, digest, status.st_size))
         return sorted(found)
 
     def scan(self) -> list[FoundBlob]:
-        """The listing without what a power cut may have spoilt; for the start."""
+        """Return `listing` without the blobs that a power failure has damaged. Use this at startup."""
         found = self.listing()
         started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         last = max((blob.written for blob in found if blob.written < started), default=0.0)
         return [
             blob
             for blob in found
-            if (has_noted_size(self._place(blob.digest), blob.size) and not last - UNSAFE_AGE_S <= blob.written <= last)
+            if (
+                has_noted_size(self._file_name(blob.digest), blob.size)
+                and not last - UNSAFE_AGE_S <= blob.written <= last
+            )
             or self.verify(blob.digest)
         ]
 
     def size(self, digest: Digest) -> int | None:
-        """The size in bytes of the blob's file, or None when there is none."""
+        """Return the size of a blob's file in bytes, or None if it does not exist."""
         try:
             status = self.file(digest).lstat()
         except FileNotFoundError:
@@ -170,7 +172,7 @@ class LayoutFiles:
         return status.st_size if stat.S_ISREG(status.st_mode) else None
 
     def verify(self, digest: Digest) -> bool:
-        """Whether the blob's file has the bytes that its name promises; a warning when it has not."""
+        """Whether a blob's file matches its digest. Logs a warning if it does not."""
         file = self.file(digest)
         try:
             good = is_whole(file, digest)
@@ -181,10 +183,10 @@ class LayoutFiles:
         return good
 
     def open(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:
-        """Open a blob and describe it; None when it is not there or is not of this kind. Raises `OSError`.
+        """Return a file descriptor and the OCI descriptor of a blob, or None if it is absent or not of this kind.
 
-        The caller owns the file descriptor. The time of its last use is noted in the file, where a restart
-        finds it. Blocks.
+        The caller owns the file descriptor. The time of use is recorded as the file's access time, so that it survives
+        a restart. Blocks, and raises `OSError`.
         """
         try:
             descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -197,7 +199,7 @@ class LayoutFiles:
                 small = status.st_size <= MANIFEST_BYTES_MAX
                 media_type = manifest_media_type(os.pread(descriptor, status.st_size, 0)) if small else None
             if media_type is not None:
-                _note_use(descriptor, status)
+                _record_use(descriptor, status)
                 return descriptor, Descriptor(media_type, digest, status.st_size)
         os.close(descriptor)
         return None
@@ -205,7 +207,7 @@ class LayoutFiles:
     open_cached = released.Method("cached_objects.open_in_layout")
 
     def describe_manifest(self, digest: Digest) -> Descriptor | None:
-        """The descriptor of a manifest, its media type read from its bytes; None when it cannot be read."""
+        """Return a manifest's descriptor, with the media type from its bytes, or None if it cannot be read."""
         try:
             opened = self.open(digest, Kind.MANIFEST)
         except OSError as error:
@@ -217,7 +219,7 @@ class LayoutFiles:
         return opened[1]
 
     def remove(self, digests: Iterable[Digest]) -> None:
-        """Delete blobs. Whoever has one open reads on."""
+        """Delete blobs. Readers that have one open are not affected."""
         for digest in digests:
             try:
                 self.file(digest).unlink(missing_ok=True)
@@ -225,7 +227,7 @@ class LayoutFiles:
                 _log.warning("cannot remove %s: %s", self.file(digest), error)
 
     def read_index(self) -> LayoutIndex:
-        """The index as it is now; the empty one when there is no file. Raises `BrokenIndexError` and `OSError`."""
+        """Read index.json, or return an empty index if it does not exist. Raises `BrokenIndexError` and `OSError`."""
         try:
             if self.index.stat().st_size > INDEX_BYTES_MAX:
                 raise BrokenIndexError(f"it has more than {INDEX_BYTES_MAX} bytes")
@@ -234,9 +236,9 @@ class LayoutFiles:
             return LayoutIndex.empty()
 
     def edit_index(self, change: Callable[[LayoutIndex], LayoutIndex]) -> LayoutIndex:
-        """Read the index, change it, replace the file at once; the index as it is now. Raises `OSError`.
+        """Apply `change` to index.json, replace the file atomically, and return the new index. Raises `OSError`.
 
-        A broken file is renamed, never overwritten: it may be all that is left of somebody's work.
+        A broken file is renamed and never overwritten, because it may be the only copy of a user's data.
         """
         try:
             before = self.read_index()
@@ -258,19 +260,19 @@ class LayoutFiles:
         return after
 
     def begin(self, digest: Digest, bytes_max: int, origin: Repository) -> PartialBlob:
-        """A blob that is to come from a repository. Does not block: its file is made by the first write."""
+        """Start a blob that comes from `origin`. This does not block: the first write creates the file."""
         return PartialBlob(digest, bytes_max, self._temporary(), self.file(digest), origin)
 
     def origins(self, digest: Digest) -> frozenset[Repository]:
-        """The repositories that a blob is known to belong to."""
+        """Return the repositories that a blob is known to come from."""
         return read_origins(self.file(digest))
 
     def file(self, digest: Digest) -> Path:
-        """Where the blob of a digest is, or would be."""
+        """Return the path of a blob's file, whether or not it exists."""
         return self.path / "blobs" / digest.algorithm / digest.hex
 
-    def _place(self, digest: Digest) -> str:
-        """The same as a text, which costs a tenth."""
+    def _file_name(self, digest: Digest) -> str:
+        """Like `file`, but return a string, which is ten times faster to build."""
         return f"{self._root}/blobs/{digest.algorithm}/{digest.hex}"
 
     def _temporary(self) -> Path:
@@ -278,10 +280,10 @@ class LayoutFiles:
 
 
 class PartialBlob:
-    """A blob on its way to the disk, hashed as it comes. What goes wrong is logged once and ends it quietly.
+    """A blob that is being written to disk and hashed. The first failure is logged, and discards the blob.
 
-    The methods may be called from different threads: a caller that is cancelled while a write runs in a thread
-    gives the file up from another one.
+    The methods may be called from different threads: if a caller is cancelled while one thread writes, another thread
+    discards the file.
     """
 
     def __init__(self, digest: Digest, bytes_max: int, temporary: Path, target: Path, origin: Repository) -> None:
@@ -293,81 +295,81 @@ class PartialBlob:
         self._file = IncomingFile(
             lambda: FileIO(temporary, "x+", opener=partial(os.open, mode=0o600)), digest, self._limit
         )
-        self._given_up = False
+        self._is_discarded = False
 
     @property
     def written(self) -> int:
-        """How many bytes are there; see `mirror.core.content.incoming_file`."""
+        """The number of contiguous bytes from the start. See `mirror.core.content.incoming_file`."""
         return self._file.written
 
     def write(self, chunks: Sequence[bytes]) -> bool:
-        """Add bytes; whether it did, which it does no more once the blob was given up."""
+        """Append bytes. Returns False if that failed or the blob was already discarded."""
         try:
             self._file.write(chunks)
         except NoRoomError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             return False
         return True
 
     def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Add what has come on a connection; see `mirror.stores.Ingest`."""
+        """Append the bytes that are available on a connection. See `mirror.stores.Ingest`."""
         try:
             return self._file.write_from(connection, wanted)
         except NoRoomError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             raise
 
     def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond what is written; see `mirror.stores.Ingest`."""
+        """Write bytes at a position beyond `written`. See `mirror.stores.Ingest`."""
         try:
             self._file.put(chunk, position)
         except NoRoomError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             raise
 
     def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what has come on a connection."""
+        """Write the bytes that are available on a connection at `position`. See `mirror.stores.Ingest`."""
         try:
             return self._file.put_from(connection, wanted, position)
         except NoRoomError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             raise
 
     def extend(self, stop: int) -> bool:
-        """What was put there counts as written; False when it cannot be read."""
+        """Advance `written` to `stop`, over bytes from `put`. Returns False if they cannot be read back."""
         try:
             self._file.extend(stop)
         except OSError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             return False
         return True
 
     def reader(self) -> int:
-        """A descriptor on what was written, the caller's to close; after a `write` that succeeded."""
+        """Return a new file descriptor for the written bytes, which the caller must close. Requires a `write`."""
         return self._file.reader()
 
     def keep(self) -> int | None:
-        """Move the blob to its place, if its bytes are right; raises `CorruptError` when they are not.
+        """Move the blob into `blobs/`. Raises `CorruptError` if its bytes do not match the digest.
 
-        Returns its size in bytes, or None when it is not kept.
+        Returns its size in bytes, or None if it could not be kept.
         """
         digest = self._file.finish()
         if not digest:
             return None
         if digest != self.digest.hex:
-            self._give_up("its bytes do not have this digest")
+            self._discard("its bytes do not have this digest")
             raise CorruptError(f"the bytes are not {self.digest}")
         try:
             note_origins(self._temporary, read_origins(self._target) | {self._origin})
             note_size(self._temporary, self._file.written)
             self._temporary.replace(self._target)
         except OSError as error:
-            self._give_up(str(error))
+            self._discard(str(error))
             return None
         return self._file.written
 
     def drop(self) -> None:
-        """Give the blob up and free its space; does nothing after `keep`."""
+        """Discard the blob and free its space. Does nothing after `keep`."""
         self._file.finish()
         self._temporary.unlink(missing_ok=True)
 
@@ -375,28 +377,28 @@ class PartialBlob:
         if stop > self._bytes_max:
             raise NoRoomError(f"it is larger than the store's limit of {self._bytes_max} bytes")
 
-    def _give_up(self, reason: str) -> None:
-        if not self._given_up:
-            self._given_up = True
+    def _discard(self, reason: str) -> None:
+        if not self._is_discarded:
+            self._is_discarded = True
             _log.warning("%s is not kept: %s", self.digest, reason)
             self.drop()
 
 
-def _close_to_others(path: Path | str) -> None:
-    """But for a directory that all users share, such as /tmp: in it the store's own directories are closed."""
+def _make_private(path: Path | str) -> None:
+    """Remove the permissions of all but the owner. A shared directory with the sticky bit, such as /tmp, is skipped."""
     try:
-        mode = stat.S_IMODE(os.stat(path).st_mode)  # noqa: PTH116 - a path or a text
+        mode = stat.S_IMODE(os.stat(path).st_mode)  # noqa: PTH116 - `path` can be a string
         if mode & OTHERS and not mode & stat.S_ISVTX:
             os.chmod(path, mode & ~OTHERS)  # noqa: PTH101
     except OSError as error:
         _log.warning("%s cannot be closed to other users of this machine: %s", path, error)
 
 
-def _note_use(descriptor: int, status: os.stat_result) -> None:
-    """Set the time of last access, which most file systems are mounted not to do at every read."""
+def _record_use(descriptor: int, status: os.stat_result) -> None:
+    """Update a file's access time. With the usual mount options, a read does not do that every time."""
     if time.time() - status.st_atime < USE_NOTED_S:
         return
     try:
         os.utime(descriptor, ns=(time.time_ns(), status.st_mtime_ns))
     except PermissionError:
-        return  # another user's file: its age stays what it was
+        return  # the file belongs to another user, so its time stays unchanged

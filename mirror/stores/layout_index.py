@@ -1,10 +1,10 @@
-"""index.json of an OCI image layout, as a value: which names the layout gives to which manifests.
+"""An immutable model of an OCI image layout's index.json, which maps image names to manifests.
 
-A change makes a new value, so that "did anything change?" is a comparison, and everything that other programs
-wrote into the document stays in it. Nothing here does I/O.
+Each change returns a new value, so a comparison shows whether anything changed. Fields that other programs wrote are
+preserved. This module does no I/O.
 
-Source: OCI image-spec 1.1, image-layout.md ("index.json file") and annotations.md. The specification leaves the
-form of `org.opencontainers.image.ref.name` open; here it is the whole name, `registry/repository:tag`.
+Source: OCI image-spec 1.1, image-layout.md ("index.json file") and annotations.md. The specification does not fix the
+format of `org.opencontainers.image.ref.name`. The agent writes the full name, `registry/repository:tag`.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor
 
 TAGS_MAX: Final = 4096
-"""Tags that this program keeps in one layout; the one learned longest ago goes first. Each costs about 400 bytes
-of a document that is rewritten for every new tag."""
+"""The maximum number of tags that the agent keeps in a layout. The oldest is removed first. Each tag adds about 400
+bytes to a file that is rewritten for every new tag.
+"""
 
 REF_NAME: Final = "org.opencontainers.image.ref.name"
 CONTAINERD_NAME: Final = "io.containerd.image.name"
 LEARNED_AT: Final = "io.skvaller.learned-at"
 NOTES: Final = "io.skvaller.tags."
-"""Followed by a digest, this annotation of the index holds that image's notes (`mirror.stores.notes`)."""
+"""The prefix of the index annotation that holds an image's notes (`mirror.stores.notes`). The digest follows it."""
 
 
 class BrokenIndexError(ValueError):
-    """The bytes are no index of a layout. Nothing was changed."""
+    """The bytes are not a valid index.json. Nothing was changed."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,7 @@ class LayoutIndex:
 
     @classmethod
     def parse(cls, data: bytes) -> LayoutIndex:
-        """Read the file's bytes; anything but an object with a list of descriptors is a `BrokenIndexError`."""
+        """Parse index.json. Raises `BrokenIndexError` unless it is an object with a list of descriptors."""
         try:
             document = orjson.loads(data.removeprefix(BOM_UTF8))
             orjson.dumps(document)  # orjson reads deeper nesting than it writes
@@ -71,7 +72,7 @@ class LayoutIndex:
 
     @cached_property
     def tags(self) -> Mapping[TagName, TagRecord]:
-        """Every whole name in the index; entries without one are reached by their digest alone."""
+        """The entries that have a full image name. Other entries can only be requested by digest."""
         found: dict[TagName, TagRecord] = {}
         for entry in self.document["manifests"]:
             name, digest = _name_of(entry), _digest_of(entry)
@@ -96,7 +97,7 @@ class LayoutIndex:
         return found
 
     def with_notes(self, notes: Mapping[Digest, Sequence[str]]) -> LayoutIndex:
-        """The index in which some images have other notes, or none."""
+        """Return a copy with the notes of these images replaced. Empty notes are removed."""
         changed = {f"{NOTES}{digest}": "\n".join(lines) for digest, lines in notes.items()}
         merged = {**_annotations(self.document), **changed}
         annotations = {name: text for name, text in merged.items() if text or name not in changed}
@@ -105,7 +106,7 @@ class LayoutIndex:
         return LayoutIndex({**self.document, "annotations": annotations})
 
     def with_tag(self, name: TagName, at: int, descriptor: Descriptor) -> LayoutIndex:
-        """The index in which `name` means `descriptor`, learned at `at`; beyond `TAGS_MAX` the oldest tag goes."""
+        """Return a copy in which `name` points to `descriptor` since `at`. Beyond `TAGS_MAX`, drop the oldest tag."""
         repository, tag = name
         kept: list[dict[str, Any]] = []
         entry: dict[str, Any] = {}
@@ -113,7 +114,7 @@ class LayoutIndex:
             if _name_of(old) != name:
                 kept.append(old)
             elif _digest_of(old) == descriptor.digest:
-                entry = old  # what another program says of it (platform, annotations) stays
+                entry = old  # keep the fields that another program wrote (platform, annotations)
         annotations = {
             **_annotations(entry),
             REF_NAME: f"{repository}:{tag}",
@@ -125,12 +126,12 @@ class LayoutIndex:
             "size": descriptor.size,
         }
         kept.append({**entry, **described, "annotations": annotations})
-        ours = [(learned, place) for place, old in enumerate(kept) if (learned := _learned_at(old)) is not None]
-        surplus = {place for _, place in sorted(ours)[: max(0, len(ours) - TAGS_MAX)]}
-        return self._of([old for place, old in enumerate(kept) if place not in surplus])
+        ours = [(learned, position) for position, old in enumerate(kept) if (learned := _learned_at(old)) is not None]
+        surplus = {position for _, position in sorted(ours)[: max(0, len(ours) - TAGS_MAX)]}
+        return self._of([old for position, old in enumerate(kept) if position not in surplus])
 
     def without(self, digests: Collection[Digest]) -> LayoutIndex:
-        """The index without the entries and the notes of these digests."""
+        """Return a copy without the entries and the notes of these digests."""
         kept = self._of([entry for entry in self.document["manifests"] if _digest_of(entry) not in digests])
         return kept.with_notes(dict.fromkeys(digests, ()))
 
@@ -151,17 +152,17 @@ def _digest_of(entry: Mapping[str, Any]) -> Digest | None:
 
 
 def _learned_at(entry: Mapping[str, Any]) -> int | None:
-    """When this program learned the entry's tag; None for the entries of other programs."""
+    """Return when the agent learned an entry's tag, or None if another program wrote the entry."""
     text = str(_annotations(entry).get(LEARNED_AT, ""))
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 16 else None
 
 
 def _name_of(entry: Mapping[str, Any]) -> TagName | None:
-    """The whole name of an entry.
+    """Return the full image name of an entry, or None if it has none.
 
-    Programs write all sorts of things into the annotation (`latest` alone, `nginx:1.27`), so their names count
-    only when the first part is a registry beyond doubt, as Docker's rule has it: with a dot or a port, or
-    `localhost`. containerd and BuildKit put the whole name into an annotation of their own.
+    Other programs also write partial names, such as `latest` or `nginx:1.27`. Their names are only accepted if the
+    first component is a registry by Docker's rule: it has a dot or a port, or is `localhost`. containerd and BuildKit
+    write the full name into an annotation of their own.
     """
     annotations = _annotations(entry)
     for key in (REF_NAME, CONTAINERD_NAME):

@@ -1,4 +1,4 @@
-"""An object on its way into an image layout: `layout_files.PartialBlob`, whose blocking calls are made in threads."""
+"""Writes a downloading object into an image layout, by running the calls of `layout_files.PartialBlob` in threads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class LayoutIngest:
-    """An object on its way into the directory; see `mirror.stores.Ingest`."""
+    """The `mirror.stores.Ingest` of a layout store. `end` is called once, to keep or discard the blob."""
 
     keeps = True
     verifies = True
@@ -26,52 +26,52 @@ class LayoutIngest:
 
     @property
     def written(self) -> int:
-        """How many bytes are there."""
+        """The number of contiguous bytes from the start."""
         return self._blob.written
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
-        """Hash and write bytes, in a thread."""
+        """Hash and append bytes, in a thread."""
         try:
             return not self._ended and await in_thread(self._blob.write, chunks)
         except NoThreadError:
             return False
 
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Hash and write what has come on a connection, in a thread."""
+        """Hash and append the bytes that are available on a connection, in a thread."""
         return await in_thread(self._blob.write_from, connection, wanted)
 
     def take_from(self, connection: socket.socket, wanted: int) -> int:
-        """The same in the caller's thread."""
+        """The blocking form of `write_from`, which runs in the caller's thread."""
         return self._blob.write_from(connection, wanted)
 
     async def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond what is written, in a thread."""
+        """Write bytes at a position beyond `written`, in a thread."""
         await in_thread(self._blob.put, chunk, position)
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what has come on a connection."""
+        """Write the bytes that are available on a connection at `position`, in a thread."""
         return await in_thread(self._blob.put_from, connection, wanted, position)
 
     async def extend(self, stop: int) -> bool:
-        """Hash what was put there, in a thread."""
+        """Hash the bytes from `put` up to `stop`, in a thread, and advance `written`."""
         try:
             return not self._ended and await in_thread(self._blob.extend, stop)
         except NoThreadError:
             return False
 
     def reader(self) -> int:
-        """A descriptor that reads what was written, also after the object was kept or given up."""
+        """Return a file descriptor for the written bytes. It stays readable after `commit` or `abort`."""
         return self._blob.reader()
 
     async def commit(self) -> bool:
-        """Keep the object if its bytes have its digest; false when the disk was full, or after `abort`."""
+        """Keep the object if it matches its digest. Returns False if the disk was full, or after `abort`."""
         if self._ended:
             return False
         self._ended = True
         return await self._end(self._blob, keep=True)
 
     async def abort(self) -> None:
-        """Give the object up."""
+        """Discard the object."""
         if not self._ended:
             self._ended = True
             await self._end(self._blob, keep=False)

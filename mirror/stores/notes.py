@@ -1,6 +1,6 @@
-"""Notes: lines of text that a store keeps with an image's root manifest, and deletes with it.
+"""The interface for *notes*: lines of text that a store keeps with an image's root manifest, and deletes with it.
 
-The agent has no database. What it knows about an image's tags survives a restart in these notes
+The agent has no database, so it saves what it knows about an image's tags in these notes
 (`mirror.p2p.cluster.tag_notes`).
 """
 
@@ -24,20 +24,20 @@ class Arrival(NamedTuple):
 
 
 class Notebook(Protocol):
-    """A store, as far as it keeps notes. The coroutines raise `UnavailableError`."""
+    """The part of a store that keeps notes. The coroutines can raise `UnavailableError`."""
 
     async def read_notes(self) -> dict[Digest, list[str]]:
         """The notes of all images."""
         ...
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some images; returns the images that were there."""
+        """Replace the notes of some images. Returns those of the images that are in the store."""
         ...
 
     async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
-        """How the image of each tag arrived."""
+        """Return how the image of each tag arrived."""
         ...
 
     def blob_file(self, digest: Digest) -> Path:
-        """Where an object is, if the store has it. Only while the store is watched."""
+        """Return the path that an object has if it is in the store. Only valid while the store is watched."""
         ...

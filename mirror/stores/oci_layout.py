@@ -1,14 +1,14 @@
-"""A store in an OCI image layout directory: the embedded default, which keeps what passes through it.
+"""A store that caches what passes through the agent in an OCI image layout directory. It needs no other software.
 
-It needs no other software, and other software can use it: `skopeo copy oci:DIRECTORY:NAME ...` reads from it,
-and what a program copies into it is served as well. The directory is a cache with a size limit, so the least
-recently used blob goes first, whoever put it there; blobs that are still being written come on top of the limit.
-If the disk guard has no space for a new blob, old ones go in the same order, or else the new one is not kept.
+Other programs can use the directory too: `skopeo copy oci:DIRECTORY:NAME ...` reads from it, and images that are copied
+into it are served. The cache has a size limit and evicts the least recently used blob, no matter which program wrote
+it. Blobs that are still being written do not count towards the limit. If the disk guard has no space for a new blob,
+old blobs are evicted in the same order. If that is not enough, the new blob is not kept.
 
-What the store knows is held in memory and changes on the event loop alone; `layout_files` does the reading and
-writing, in threads. Changes of the directory are made one at a time, and one that has begun is finished even
-when its caller is cancelled, so memory and directory agree after each. Where another program changed the
-directory, the store finds out through inotify while it is watched, and otherwise when it misses a file.
+The store's state is in memory and changes only on the event loop. `layout_files` does the I/O, in threads. Changes to
+the directory run one at a time, and each finishes even if its caller is cancelled, so that memory and directory agree
+afterwards. Changes by other programs are detected through inotify while the store is watched, and otherwise when a file
+turns out to be missing.
 """
 
 from __future__ import annotations
@@ -51,20 +51,20 @@ if TYPE_CHECKING:
     from mirror.stores.layout_files import FoundBlob
 
 INGESTS_MAX: Final = 64
-"""Blobs written at the same time; each has a file open and takes disk space beyond the limit."""
+"""The maximum number of blobs that are written at once. Each has an open file, and uses space beyond the limit."""
 
 AWAITED_TAGS_MAX: Final = 256
-"""Tags remembered before their manifest is in the store; the oldest goes first."""
+"""The maximum number of tags that wait for their manifest to be stored. The oldest is dropped first."""
 
 STEP_BLOBS: Final = 1024
-"""Blobs that are taken in at a time when the directory is read: about 1 ms."""
+"""The number of blobs that are added to memory in one step when the directory is read. A step takes about 1 ms."""
 
 TAG_REFRESH_S: Final = 60
-"""A tag that still means the same is written again only after this time, since each write rewrites index.json."""
+"""An unchanged tag is saved again only after this time, because each save rewrites index.json."""
 
 THREAD_RETRY_S: Final = 1.0
 RESCAN_INTERVAL_S: Final = 60.0
-"""How often the directory is listed when the kernel has no inotify left to give."""
+"""How often the directory is listed if inotify is unavailable."""
 
 _CHANGES: Final = Mask.MOVED_TO | Mask.MOVED_FROM | Mask.CLOSE_WRITE | Mask.DELETE | Mask.ONLYDIR
 T = TypeVar("T")
@@ -74,9 +74,9 @@ _log = logging.getLogger(__name__)
 class OciLayout:
     """The store in the directory `path`, which keeps at most `bytes_max` bytes of blobs.
 
-    Making one reads the directory and blocks while it does, so it is done before the event loop has work; with `later`
-    it has nothing until `watch` has read the directory in steps. Raises `LayoutError` or `OSError` when the directory
-    cannot be used. One process at a time keeps things in a directory.
+    The constructor blocks while it reads the directory, so call it before the event loop is busy. With `later`, the
+    store is empty until `watch` has read the directory in small steps. Raises `LayoutError` or `OSError` if the
+    directory cannot be used. Only one agent may use a directory at a time.
     """
 
     def __init__(self, path: Path, bytes_max: int, *, later: bool = False, guard: DiskGuard | None = None) -> None:
@@ -87,28 +87,28 @@ class OciLayout:
         self._files = LayoutFiles(path)
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._blobs: OrderedDict[Digest, int] = OrderedDict()  # sizes; the least recently used comes first
+        self._blobs: OrderedDict[Digest, int] = OrderedDict()  # sizes, least recently used first
         self._index = LayoutIndex.empty()
-        self._tags: dict[TagName, TagRecord] = {}  # those of the index whose manifest is here
+        self._tags: dict[TagName, TagRecord] = {}  # the tags of the index whose manifest is here
         self._awaited: dict[TagName, TagRecord] = {}
         self._ingesting: dict[Digest, ExitStack] = {}  # each with its reservation of disk space
-        self._doubted: set[Digest] = set()
+        self._being_checked: set[Digest] = set()
         self._changing = asyncio.Lock()
         self._running: set[asyncio.Task[Any]] = set()
-        self._news: list[StoreEvent] = []
-        self._stirred = asyncio.Event()
+        self._events: list[StoreEvent] = []
+        self._has_events = asyncio.Event()
         self._watched = False
         self._files.prepare()
         self._is_read = not later
         if not later:
             removed: list[Digest] = []
-            for _ in self._take_in(self._files.scan(), removed):
+            for _ in self._add_found(self._files.scan(), removed):
                 pass
-            self._adopt(self._tidied_index(removed))
+            self._adopt(self._remove_from_disk(removed))
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object by digest or by tag; for a tag, what it meant when it was last remembered."""
-        digest = self._meant(request)
+        """Describe an object by digest or by tag. A tag resolves to the digest that was last remembered."""
+        digest = self._stored_digest(request)
         if request.kind is Kind.BLOB:
             return Descriptor(OCTET_STREAM, digest, self._blobs[digest])
         file, descriptor = await self._opened(digest, request.kind)
@@ -116,36 +116,36 @@ class OciLayout:
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Open an object. It stays readable to its end, whatever goes from the store meanwhile."""
-        digest = self._meant(request)
+        """Open an object. It stays readable to its end even if it is evicted in the meantime."""
+        digest = self._stored_digest(request)
         if request.size not in {None, self._blobs[digest]}:
-            self._doubt(digest)
+            self._schedule_check(digest)
             raise UnavailableError(f"the store has {self._blobs[digest]} bytes of the {request.size} of {digest}")
         file, descriptor = await self._opened(digest, request.kind)
         if digest in self._blobs:
             self._blobs.move_to_end(digest)
         assert descriptor.size is not None
         positions = range(descriptor.size) if request.range is None else request.range.resolve(descriptor.size)
-        body = FileBody(file, positions, partial(self._doubt, descriptor.digest))
+        body = FileBody(file, positions, partial(self._schedule_check, descriptor.digest))
         return Content(descriptor, positions, body, origin="store")
 
     at_hand = released.Method("cached_objects.layout_at_hand")
 
     @property
     def keeps(self) -> bool:
-        """True: what passes through whole stays, within the limit."""
+        """Always True: objects that pass through completely are kept, within the size limit."""
         return True
 
     @property
     def answering_since(self) -> float | None:
-        """None: what it keeps it verifies itself, and nobody else commits what passes through."""
+        """Always None: this store verifies objects itself, and no runtime commits to it."""
         return None
 
     async def ingest(self, request: Request, size: int) -> LayoutIngest | None:
-        """Start keeping the object that `request` names by digest, from its first byte on.
+        """Start to store the object that `request` names by digest, from its first byte.
 
-        None when it is too large for the store or the disk, known under that name or on its way already, or when
-        `INGESTS_MAX` others are.
+        Returns None if the object is too large for the store or the disk, is already stored for this repository, or is
+        being written already, or if `INGESTS_MAX` other objects are being written.
         """
         digest = request.digest
         if size > self._bytes_max or request.repository in await self.origins(digest) or digest in self._ingesting:
@@ -166,17 +166,17 @@ class OciLayout:
         return LayoutIngest(blob, self._end)
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
-        """The repositories in whose names the object came."""
+        """Return the repositories from which the object was pulled."""
         return await in_thread(self._files.origins, digest) if digest in self._blobs else frozenset()
 
     async def referring(self, subject: Digest) -> dict[Digest, bytes]:
-        """The manifests here that refer to another one."""
+        """Return the stored manifests that have this `subject`."""
         return await in_thread(find_referring, self._files.path / "blobs", subject)
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Note that the tag of `request` means `digest`; written down once that manifest is in the store.
+        """Record that the request's tag points to `digest`. This is saved once that manifest is in the store.
 
-        Until then the tag keeps its old meaning: the last manifest that the store can give.
+        Until then the tag keeps its old digest, which is the last manifest that the store can serve.
         """
         assert not isinstance(request.reference, Digest), "only tags change their meaning"
         name = (request.repository, request.reference)
@@ -191,37 +191,37 @@ class OciLayout:
         await self._change(self._write_tags())
 
     async def read_notes(self) -> dict[Digest, list[str]]:
-        """The notes in index.json."""
+        """Return the notes in index.json."""
         return self._index.notes
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some images; returns those that are here. Raises `UnavailableError`."""
+        """Replace the notes of some images, and return those that are in the store. Raises `UnavailableError`."""
         return await self._change(self._write_notes(notes))
 
     async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
-        """A tag with a date came from the registry. Other programs write none: their images are imports."""
+        """Treat a tag with a timestamp as pulled. Other programs write no timestamp, so their images are imports."""
         return [Arrival(each.at * 1000, pulled=each.at > 0) for each in tags]
 
     def blob_file(self, digest: Digest) -> Path:
-        """Where the layout keeps an object."""
+        """Return the path of an object in the layout."""
         return self._files.file(digest)
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """The listing, then every change; ends only by an error that nothing here can mend."""
+        """Yield the complete listing, and then every change. Ends only with an unrecoverable error."""
         assert not self._watched, "one watcher at a time"
         if not self._is_read:
             await self._read()
         self._watched = True
-        self._news = [ContentAdded(digest) for digest in self._blobs]
-        self._news += [TagSet(*name, record.digest, record.at) for name, record in self._tags.items()]
+        self._events = [ContentAdded(digest) for digest in self._blobs]
+        self._events += [TagSet(*name, record.digest, record.at) for name, record in self._tags.items()]
         follower = asyncio.create_task(self._follow())
-        follower.add_done_callback(lambda _: self._stirred.set())
+        follower.add_done_callback(lambda _: self._has_events.set())
         try:
             while not follower.done():
-                batch, self._news = self._news, []
-                self._stirred.clear()
+                batch, self._events = self._events, []
+                self._has_events.clear()
                 yield batch
-                await self._stirred.wait()
+                await self._has_events.wait()
             follower.result()
         finally:
             self._watched = False
@@ -229,15 +229,15 @@ class OciLayout:
             await asyncio.wait([follower])
 
     def check(self) -> None:
-        """Assert what holds after every change: the limit, the sum, and no tag without its manifest."""
+        """Assert the invariants: the limits hold, the byte count is right, and every tag has its manifest."""
         assert self._bytes == sum(self._blobs.values()) <= self._bytes_max
         assert all(record.digest in self._blobs for record in self._tags.values())
         assert len(self._ingesting) <= INGESTS_MAX
         assert len(self._awaited) <= AWAITED_TAGS_MAX
 
-    # What is known: these change memory, tell the watcher, and do no I/O.
+    # State in memory. These methods notify the watcher and do no I/O.
 
-    def _meant(self, request: Request) -> Digest:
+    def _stored_digest(self, request: Request) -> Digest:
         reference = request.reference
         if not isinstance(reference, Digest):
             record = self._tags.get((request.repository, reference))
@@ -248,10 +248,11 @@ class OciLayout:
             raise NotFoundError(f"the store does not have {reference}")
         return reference
 
-    def _take_in(self, found: list[FoundBlob], removed: list[Digest]) -> Iterator[None]:
-        """Know what lies in the directory, besides what came already, in steps of about 1 ms.
+    def _add_found(self, found: list[FoundBlob], removed: list[Digest]) -> Iterator[None]:
+        """Add the blobs that were found on disk to the state, yielding about once per millisecond.
 
-        What there is no room for goes to `removed`: the least recently used, and what is larger than the limit.
+        Blobs that do not fit are appended to `removed`: the least recently used, and any that exceed the limit by
+        themselves.
         """
         full = False
         for number, blob in enumerate(reversed(found), 1):
@@ -260,7 +261,7 @@ class OciLayout:
             if blob.digest in self._blobs:
                 continue
             if blob.size > self._bytes_max:
-                self._refuse(blob.digest, blob.size)
+                self._warn_too_large(blob.digest, blob.size)
             else:
                 full = full or self._bytes + blob.size > self._bytes_max
             if full or blob.size > self._bytes_max:
@@ -270,19 +271,19 @@ class OciLayout:
             self._blobs.move_to_end(blob.digest, last=False)
             self._bytes += blob.size
 
-    def _refuse(self, digest: Digest, size: int) -> None:
+    def _warn_too_large(self, digest: Digest, size: int) -> None:
         _log.warning("%s has %d bytes, more than the store's limit of %d", digest, size, self._bytes_max)
 
     def _admit(self, digest: Digest, size: int) -> list[Digest]:
-        """Take a blob in as the most recently used; the digests whose files have to go for it."""
+        """Add a blob as the most recently used. Returns the digests whose files must now be deleted."""
         if size > self._bytes_max:
-            self._refuse(digest, size)
+            self._warn_too_large(digest, size)
             return [digest]
         if digest in self._blobs:
             return []
         self._blobs[digest] = size
         self._bytes += size
-        self._tell(ContentAdded(digest))
+        self._notify(ContentAdded(digest))
         if digest in self._index.digests:
             self._adopt(self._index)
         return self._evict_down_to(self._bytes_max)
@@ -291,37 +292,37 @@ class OciLayout:
         surplus: list[Digest] = []
         while self._bytes > bytes_max:
             surplus.append(next(iter(self._blobs)))
-            self._dismiss(surplus[-1])
+            self._forget(surplus[-1])
         return surplus
 
-    def _dismiss(self, digest: Digest) -> None:
+    def _forget(self, digest: Digest) -> None:
         self._bytes -= self._blobs.pop(digest)
-        self._tell(ContentRemoved(digest))
+        self._notify(ContentRemoved(digest))
         if digest in self._index.digests:
             self._adopt(self._index)
 
     def _adopt(self, index: LayoutIndex) -> None:
-        """Know the tags that the index names and whose manifests are here."""
+        """Switch to `index`, and report the changes among the tags whose manifests are in the store."""
         self._index = index
         tags = {name: record for name, record in index.tags.items() if record.digest in self._blobs}
         before, self._tags = self._tags, tags
         for event in changes(before, tags):
-            self._tell(event)
+            self._notify(event)
 
-    def _tell(self, event: StoreEvent) -> None:
+    def _notify(self, event: StoreEvent) -> None:
         if self._watched:
-            self._news.append(event)
-            self._stirred.set()
+            self._events.append(event)
+            self._has_events.set()
 
-    # What is done about it: one change of the directory at a time, each finished once begun.
+    # Changes to the directory. They run one at a time, and are shielded from cancellation.
 
     async def _change(self, steps: Coroutine[None, None, T]) -> T:
-        async def alone() -> T:
+        async def exclusively() -> T:
             async with self._changing:
                 return await steps
 
-        task = asyncio.create_task(alone())
-        self._running.add(task)  # the event loop alone would not keep it from the garbage collector
+        task = asyncio.create_task(exclusively())
+        self._running.add(task)  # the event loop keeps only a weak reference to a task
         task.add_done_callback(self._running.discard)
         return await asyncio.shield(task)
 
@@ -340,7 +341,7 @@ class OciLayout:
         return await in_thread_or_here(Disk.of, self._files.path)
 
     async def _end(self, blob: PartialBlob, *, keep: bool) -> bool:
-        """Keep what was ingested, or drop it; whether it is now in the store. Raises `CorruptError`."""
+        """Keep or discard an ingested blob. Returns whether it is now in the store. Raises `CorruptError`."""
         return await self._change(self._keep(blob) if keep else self._drop(blob))
 
     async def _keep(self, blob: PartialBlob) -> bool:
@@ -364,7 +365,7 @@ class OciLayout:
         await self._write_tags(removed)
 
     async def _write_tags(self, removed: Collection[Digest] = ()) -> None:
-        """Bring index.json up to date: without `removed`, and with the awaited tags whose manifest came."""
+        """Update index.json: drop `removed`, and add the waiting tags whose manifests have arrived."""
         ready = {name: record for name, record in self._awaited.items() if record.digest in self._blobs}
         gone = [digest for digest in removed if digest in self._index.digests]
         if not ready and not gone:
@@ -398,7 +399,7 @@ class OciLayout:
         return here
 
     async def _opened(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor]:
-        """An object's file, which is as long as it was when it was kept. Raises `SourceError`."""
+        """Open an object's file and check that its size has not changed. Raises `SourceError`."""
         size = self._blobs[digest]
         try:
             opened = await open_in_thread(partial(self._files.open, digest, kind))
@@ -413,10 +414,10 @@ class OciLayout:
             raise await self._withdraw(digest, f"it has {opened[1].size} bytes instead of {size}")
         return opened
 
-    def _doubt(self, digest: Digest) -> None:
-        """A file could not be read to its end: look whether that is its fault."""
-        if digest not in self._doubted:
-            self._doubted.add(digest)
+    def _schedule_check(self, digest: Digest) -> None:
+        """Hash a file in the background after a short or failed read, and remove it if it is damaged."""
+        if digest not in self._being_checked:
+            self._being_checked.add(digest)
             task = asyncio.create_task(self._inspect(digest))
             self._running.add(task)
             task.add_done_callback(self._running.discard)
@@ -430,10 +431,10 @@ class OciLayout:
         except OSError as error:
             _log.warning("%s could not be read, and cannot be looked at now: %s", digest, error)
         finally:
-            self._doubted.discard(digest)
+            self._being_checked.discard(digest)
 
     async def _withdraw(self, digest: Digest, reason: str) -> NotFoundError:
-        """Remove a file that is not whole: this is a cache, and what passes through next time is kept again."""
+        """Remove a damaged file. The object is cached again the next time it passes through."""
         if digest in self._blobs:
             _log.warning("%s was removed from the store, and will be fetched again: %s", digest, reason)
             await self._change(self._remove(digest))
@@ -441,29 +442,29 @@ class OciLayout:
 
     async def _remove(self, digest: Digest) -> None:
         if digest in self._blobs:
-            self._dismiss(digest)
+            self._forget(digest)
             await self._settle([digest])
 
     async def _missed(self, digest: Digest) -> NotFoundError:
         await self._change(self._reconcile(digest))
         return NotFoundError(f"the store does not have {digest}, or it is not of this kind")
 
-    # What was there at the start.
+    # Reading the directory at startup.
 
     async def _read(self) -> None:
-        """Read the directory while the loop has other work."""
+        """Read the directory without blocking the event loop."""
         removed: list[Digest] = []
         with without_collections():
-            for _ in self._take_in(await in_thread(self._files.scan), removed):
+            for _ in self._add_found(await in_thread(self._files.scan), removed):
                 await asyncio.sleep(0)
-        await self._change(self._tidy(removed))
+        await self._change(self._remove_surplus(removed))
         self._is_read = True
 
-    async def _tidy(self, removed: list[Digest]) -> None:
-        still = [digest for digest in removed if digest not in self._blobs]  # what came again meanwhile stays
-        self._adopt(await in_thread(self._tidied_index, still))
+    async def _remove_surplus(self, removed: list[Digest]) -> None:
+        still = [digest for digest in removed if digest not in self._blobs]  # keep blobs that were added again
+        self._adopt(await in_thread(self._remove_from_disk, still))
 
-    def _tidied_index(self, removed: list[Digest]) -> LayoutIndex:
+    def _remove_from_disk(self, removed: list[Digest]) -> LayoutIndex:
         """Delete blobs, and return the index without them. Blocks."""
         self._files.remove(removed)
         try:
@@ -472,17 +473,17 @@ class OciLayout:
             _log.warning("cannot write %s: %s", self._files.index, error)
             return self._files.read_index()
 
-    # What other programs did.
+    # Changes by other programs.
 
     async def _follow(self) -> None:
-        """Follow the directory; what the kernel could not tell (too many changes at once) is found by listing."""
+        """Watch the directory with inotify. If events are lost, list the directory to find the changes."""
         while True:
             try:
                 with Inotify() as inotify:
                     for directory in (self._files.path, *self._files.blobs):
                         inotify.add_watch(directory, _CHANGES)
                     await self._rescan()
-                    await self._hear(inotify)
+                    await self._read_events(inotify)
             except NoThreadError:
                 await asyncio.sleep(THREAD_RETRY_S)
             except OSError as error:
@@ -491,7 +492,7 @@ class OciLayout:
                     await self._rescan()
                 await asyncio.sleep(RESCAN_INTERVAL_S)
 
-    async def _hear(self, inotify: Inotify) -> None:
+    async def _read_events(self, inotify: Inotify) -> None:
         async for event in inotify:
             if event.mask & (Mask.Q_OVERFLOW | Mask.IGNORED):
                 return
@@ -511,7 +512,7 @@ class OciLayout:
         await self._change(self._reread_index())
 
     async def _recheck(self, digest: Digest) -> None:
-        """Look at one blob that came or went. What others bring is hashed, since nobody else has yet."""
+        """Handle a blob that appeared or disappeared. A file from another program is hashed before it is served."""
         if digest in self._ingesting:
             return
         if digest in self._blobs or await in_thread(self._files.verify, digest):

@@ -1,7 +1,7 @@
-"""Whose an object is: the repositories under whose names it came, noted beside its bytes as an extended attribute.
+"""Records the *origins* of an object, the repositories from which it was pulled, in an extended attribute of its file.
 
-A file system that keeps no such attributes (an old tmpfs) keeps none of these notes either. Then an object counts as
-nobody's, and is not given in the name of a protected registry: safe, and slower.
+On a file system without extended attributes, such as an old tmpfs, objects have no origins. They are then not served
+for a protected registry, which is safe but slower.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 ATTRIBUTE: Final = "user.skvaller.origins"
 ORIGINS_BYTES_MAX: Final = 2048
-"""What fits beside a file everywhere; of more, the names that sort last are left out."""
+"""A size that every file system accepts for an attribute. Beyond it, the names that sort last are omitted."""
 
 
 def read_origins(file: Path) -> frozenset[Repository]:
-    """The repositories that were noted for a file; none when there is no file, or no note."""
+    """Return the recorded origins of a file. The set is empty if the file or the attribute is missing."""
     try:
-        noted = os.getxattr(file, ATTRIBUTE, follow_symlinks=False)
+        recorded = os.getxattr(file, ATTRIBUTE, follow_symlinks=False)
     except (OSError, AttributeError):
         return frozenset()
-    return frozenset(read_names(noted.decode(errors="replace").split("\n")))
+    return frozenset(read_names(recorded.decode(errors="replace").split("\n")))
 
 
 def note_origins(file: Path, origins: Iterable[Repository]) -> None:
-    """Note whose a file is, in place of what was noted before."""
+    """Replace the recorded origins of a file."""
     text = b""
     for name in sorted(map(str, origins)):
         more = text + b"\n" * bool(text) + name.encode()
@@ -42,7 +42,7 @@ def note_origins(file: Path, origins: Iterable[Repository]) -> None:
 
 
 def read_names(names: Iterable[str]) -> Iterable[Repository]:
-    """The repositories that `registry/name` texts stand for; what is no such text is passed over."""
+    """Parse strings of the form `registry/name` as repositories, skipping invalid ones."""
     for name in names:
         registry, _, path = name.partition("/")
         with suppress(InvalidReferenceError):

@@ -1,7 +1,7 @@
-"""Which manifests in a directory of blobs refer to another one (`subject`), found by reading all that are small.
+"""Finds the manifests in a blob directory that refer to another manifest (`subject`), such as its signatures.
 
-Nobody keeps a list of these: they are asked for when a registry is away, which is seldom. The cost is one read of every
-small file, some 10 us each when the kernel has it in memory.
+There is no index for this, because it is only needed while a registry is down. The search reads every small file, at
+about 10 µs each if it is in the page cache.
 
 Source: OCI image-spec 1.1, manifest.md (`subject`).
 """
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 REFERRING_BYTES_MAX: Final = 64 * 1024
-"""A larger manifest is not looked at: a signature has 1 kB, and an image's of 100 layers 20."""
+"""Larger files are skipped. A signature's manifest has about 1 kB, and that of an image with 100 layers 20 kB."""
 REFERRING_MAX: Final = 64
-"""Manifests that are found for one subject; those whose digests come later are left out."""
+"""The maximum number of results for one subject. Those whose digests sort last are omitted."""
 FILES_MAX: Final = 50_000
-"""Small files that are read for one answer."""
+"""The maximum number of small files that one search reads."""
 
 _ALGORITHMS: Final = ("sha256", "sha512")
 
 
 def find_referring(blobs: Path, subject: Digest) -> dict[Digest, bytes]:
-    """The manifests below `blobs/<algorithm>/` whose subject this is, with their bytes, by digest. Blocks.
+    """Return the manifests below `blobs/<algorithm>/` that have this subject, with their bytes. Blocks.
 
-    What cannot be read, or has not the bytes of its name, is passed over.
+    Files that cannot be read or do not match their digest are skipped.
     """
     found: dict[Digest, bytes] = {}
     named = str(subject).encode()
@@ -58,7 +58,7 @@ def _small_files(blobs: Path) -> Iterator[tuple[Digest, Path]]:
 
 
 def _subject(manifest: bytes) -> str | None:
-    """The digest of what a manifest refers to, if anything."""
+    """Return the digest in a manifest's `subject`, or None if it has none."""
     try:
         subject = orjson.loads(manifest)["subject"]["digest"]
     except (orjson.JSONDecodeError, KeyError, TypeError):

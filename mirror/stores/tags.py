@@ -1,4 +1,4 @@
-"""What the tags of a store mean, and what changed about them."""
+"""The record that a store keeps for each tag, and the events that follow from a change of those records."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ TagName = tuple[Repository, Tag]
 
 @dataclass(frozen=True, slots=True)
 class TagRecord:
-    """What a tag means, and when that was learned: seconds of Unix time, 0 when another program wrote it."""
+    """A tag's digest, and when it was learned: seconds of Unix time, or 0 if another program wrote the tag."""
 
     digest: Digest
     at: int
 
 
 def changes(before: Mapping[TagName, TagRecord], after: Mapping[TagName, TagRecord]) -> list[StoreEvent]:
-    """Tags that are gone, then tags that are new, mean something else, or were confirmed later."""
+    """Return events for the removed tags, and then for the tags that are new or have another digest or time."""
     batch: list[StoreEvent] = [TagRemoved(*name) for name in before if name not in after]
     batch += [TagSet(*name, record.digest, record.at) for name, record in after.items() if before.get(name) != record]
     return batch

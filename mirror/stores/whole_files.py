@@ -1,4 +1,4 @@
-"""Whether a store's file is whole: it may be cut off after a power failure, or a bad disk may not give it."""
+"""Checks whether a store's file is intact. A power failure can truncate it, and a bad disk can make it unreadable."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 SIZE_ATTRIBUTE: Final = "user.skvaller.size"
-"""Beside a file's bytes (extended attributes): how many there were when they had the right digest."""
+"""The extended attribute that records a file's size at the time when its digest was verified."""
 SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EINTR, None})
-"""What this process lacks for a moment, which says nothing about a file. None: there was no thread."""
+"""Errors from a temporary lack of resources, which say nothing about the file. None stands for `NoThreadError`."""
 
 
 def is_fault_of_file(error: OSError) -> bool:
-    """Whether an error says that a file cannot be read, not that there is none or that this process lacks something."""
+    """Whether an error means that a file is damaged, rather than missing or blocked by a lack of resources."""
     return error.errno not in SHORTAGES | {errno.ENOENT}
 
 
 def note_size(file: Path, size: int) -> None:
-    """Note how many bytes a file has that was just found right; not every file system can."""
+    """Record the size of a file that was just verified, if the file system supports extended attributes."""
     with suppress(OSError, AttributeError):  # Python 3.11 on musl has no extended attributes
         os.setxattr(file, SIZE_ATTRIBUTE, b"%d" % size)
 
 
 def has_noted_size(file: Path | str, size: int) -> bool:
-    """Whether a file that has `size` bytes had as many when it was found right; also true when that was not noted."""
+    """Whether `size` equals the size that `note_size` recorded. Also true if none was recorded."""
     try:
         return os.getxattr(file, SIZE_ATTRIBUTE) == b"%d" % size
     except (OSError, AttributeError):
@@ -39,9 +39,9 @@ def has_noted_size(file: Path | str, size: int) -> bool:
 
 
 def is_whole(file: Path, digest: Digest) -> bool:
-    """Whether a file has the bytes of its digest; reads all of it.
+    """Whether a file matches its digest. Reads the whole file.
 
-    Raises `FileNotFoundError` when there is none, and another `OSError` when that cannot be found out now.
+    Raises `FileNotFoundError` if it does not exist, and another `OSError` if resources are lacking.
     """
     try:
         with open(os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "rb") as opened:  # noqa: PTH123

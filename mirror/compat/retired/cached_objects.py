@@ -76,7 +76,7 @@ def layout_at_hand(self: OciLayout, request: Request) -> Content | None:
     self._blobs.move_to_end(digest)
     if request.kind is Kind.MANIFEST:
         return _manifest(_read_and_close(file), request)
-    return _blob(file, size, request, partial(self._doubt, digest))
+    return _blob(file, size, request, partial(self._schedule_check, digest))
 
 
 def open_in_layout(self: LayoutFiles, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:

@@ -1,7 +1,7 @@
-"""The agent as a mirror of Docker Hub in Docker's daemon.json, for engines that read no hosts.toml.
+"""Adds the agent to Docker's daemon.json as a mirror of Docker Hub, for engines that do not read hosts.toml.
 
-JSON has no comments that could mark our entry, so the record remembers it, with the text that the file had before.
-If nobody has edited the file since, that text is restored byte for byte. Otherwise only our entry is removed.
+JSON has no comments that could mark the entry, so the installation record keeps it, with the file's previous text. If
+the file has not been edited since, that text is restored byte for byte. Otherwise only the entry is removed.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ def add_mirror(record: Record, file: Path, mirror: str) -> Change:
 
 
 def added_mirror(record: Record) -> str:
-    """The mirror that was added; "" if none was."""
+    """Return the mirror that was added, or "" if there is none."""
     return str(record.note(NOTE).get("mirror", ""))
 
 
 def remove_mirror(record: Record, *, keep_key: bool = False) -> Change | None:
-    """Undo `add_mirror`; None if there is nothing to undo.
+    """Undo `add_mirror`. Returns None if there is nothing to undo.
 
-    With `keep_key` the file still has a list of mirrors, be it empty, and a second call completes the work. When Docker
-    reloads the file, it keeps the old value of a key that is missing.
+    With `keep_key`, the file keeps its list of mirrors even if that is empty, and a second call completes the work.
+    This is needed because Docker, on a reload, keeps the old value of a key that is missing.
     """
     if not (note := record.note(NOTE)):
         return None
@@ -89,7 +89,7 @@ def _remove(record: Record, file: Path, *, keep_key: bool) -> Change:
 
 
 def _with_mirrors(text: str | None, mirrors: list[str] | None) -> str:
-    """The text with this list of mirrors; with None it has no such key."""
+    """Return the text with this list of mirrors. None removes the key."""
     document = parse_daemon_json(text) | {MIRRORS: mirrors}
     if mirrors is None:
         del document[MIRRORS]

@@ -1,7 +1,7 @@
-"""Which runtimes a machine has, and the settings that follow from that.
+"""Detects a machine's container runtimes, and the agent's settings that follow from them.
 
-`skvaller install` detects these settings at every run. It never replaces a value that the operator set: the record
-remembers what was detected, and any other value in the file is the operator's.
+`skvaller install` detects these settings on every run. It never replaces a value that the operator set: the
+installation record remembers what was detected, and any other value in the file is the operator's.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 NOTE: Final = "detected"
 DETECTED_BY_0_1: Final = {"store": CONTAINERD, "containerd_namespaces": ["k8s.io", "default"]}
-"""What version 0.1 wrote without a note in the record."""
+"""The settings that version 0.1 wrote without recording them."""
 HUB_PORT: Final = 29996
 DOCKERS_OWN_CONTAINERD: Final = Path("/run/docker/containerd/containerd.sock")
 KUBELET_PODS: Final = Path("/var/lib/kubelet/pods")
@@ -44,7 +44,7 @@ KUBELET_PODS: Final = Path("/var/lib/kubelet/pods")
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """`docker` is the engine, if it runs and answers. `containerd` tells whether one is installed."""
+    """The runtimes of a machine. `docker` is set if the engine responds. `containerd` is whether one is installed."""
 
     containerd: bool = False
     kubelet: bool = False
@@ -60,13 +60,15 @@ class Machine:
         return self.docker is not None and not self.kubelet and not self.nerdctl
 
     def knows_referrers(self) -> bool:
-        """Whether Docker's hosts.toml files may name that capability. containerd and nerdctl may read them too."""
+        """Whether Docker's hosts.toml files may have the `referrers` capability. containerd and nerdctl may read them
+        too.
+        """
         others = [name for name, pulls in (("containerd", self.kubelet), ("nerdctl", self.nerdctl)) if pulls]
         return self.docker is not None and knows_referrers(self.docker.version, others)
 
 
 def inspect_machine() -> Machine:
-    """Look at this machine. Raises `FileTextError` and `OSError` if Docker runs and its settings cannot be read."""
+    """Inspect this machine. Raises `FileTextError` or `OSError` if Docker runs and its settings cannot be read."""
     machine = Machine(
         containerd=bool(shutil.which("containerd")) or Settings().containerd_socket.exists(),
         kubelet=bool(shutil.which("kubelet")) or os.path.exists(KUBELET_PODS),  # noqa: PTH110 (never raises)
@@ -84,9 +86,9 @@ def inspect_machine() -> Machine:
 
 
 def with_detected(text: str, machine: Machine, record: Record, flags: Collection[str]) -> tuple[str, dict[str, Any]]:
-    """The text of a settings file with the detected settings, and the note for the record.
+    """Return the text of a settings file with the detected settings added, and the note to save in the record.
 
-    `flags` names the settings that the operator gave just now. Raises `SettingsError` and `FileTextError`.
+    `flags` names the settings that the operator passed on this run. Raises `SettingsError` and `FileTextError`.
     """
     before = record.note(NOTE)
     if record.files and not before:  # an installation of version 0.1, which also wrote the address that it detected
@@ -96,7 +98,7 @@ def with_detected(text: str, machine: Machine, record: Record, flags: Collection
     ours = {name: value for name, value in settings_in(text).items() if value == before.get(name) and name not in flags}
     theirs = with_settings(text, dict.fromkeys(ours))
     found = _detect(machine, _load(theirs))
-    # What cannot be detected now stays: containerd may be stopped.
+    # Keep the settings that cannot be detected now, because containerd may just be stopped.
     detected = ours | {name: None if name in settings_in(theirs) else value for name, value in found.items()}
     text = with_settings(text, {name: value for name, value in detected.items() if name not in settings_in(theirs)})
     if machine.docker is not None and not machine.docker.reads_hosts_toml:
@@ -109,7 +111,7 @@ def _load(text: str) -> Settings:
 
 
 def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
-    """The settings for a machine as TOML values; None removes a setting. `chosen` has the operator's own."""
+    """Return the detected settings as TOML values, where None removes a setting. `chosen` has the operator's own."""
     found: dict[str, Any] = {"docker_socket": None}
     namespaces, docker = ["k8s.io", "default"], machine.docker
     if docker is not None and not machine.kubelet:
@@ -120,7 +122,7 @@ def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
         is_usual = docker.containerd_socket == Settings().containerd_socket
         found["containerd_socket"] = None if is_usual else str(docker.containerd_socket)
     elif asyncio.run(choose_store(chosen))[0] == CONTAINERD:
-        # Not left at `auto`: containerd may be late at some start. nerdctl and ctr use the namespace `default`.
+        # `auto` would be wrong whenever containerd starts late. nerdctl and ctr use the namespace `default`.
         found |= {"store": CONTAINERD, "prefetch_namespace": None if machine.kubelet else "default"}
     else:
         return found

@@ -1,4 +1,4 @@
-"""What an installation needs to know of the machine: its address, where this program is, and whether systemd runs."""
+"""Inspects the machine for an installation: its address, the path of this program, and systemd."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import Final
 from mirror.config.settings.own_address import source_addresses
 
 BOOTED: Final = Path("/run/systemd/system")
-"""It is there if systemd is the init system that runs (sd_booted(3))."""
+"""This directory exists if systemd is the running init system (sd_booted(3))."""
 TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108
 HIDDEN: Final = (Path("/home"), Path("/root"), Path("/run/user"), *TEMPORARY)
-"""What the service does not see: `ProtectHome` and `PrivateTmp` in its unit."""
+"""The directories that `ProtectHome` and `PrivateTmp` hide from the service."""
 ANYWHERE: Final = "192.0.2.1"
-"""An address for examples (RFC 5737): the way there is the way to most others. Nothing is sent."""
+"""A documentation address (RFC 5737), used to look up the default route. Nothing is sent to it."""
 OTHERS: Final = (
     "Put the program where the service can use it: python3 -m venv /opt/skvaller && /opt/skvaller/bin/pip install ."
 )
@@ -30,7 +30,7 @@ def has_systemd() -> bool:
 
 
 def systemctl(*words: str) -> str:
-    """Run systemctl; returns what went wrong, "" when nothing did."""
+    """Run systemctl. Returns its error message, or "" on success."""
     try:
         done = subprocess.run(["systemctl", *words], capture_output=True, text=True, timeout=120, check=False)  # noqa: S603, S607
     except (OSError, subprocess.SubprocessError) as error:
@@ -39,7 +39,7 @@ def systemctl(*words: str) -> str:
 
 
 def started_at(service: str) -> float:
-    """When the process of a service began, in seconds of Unix time; infinity when none did, or nobody says."""
+    """Return when a service's process started, in seconds of Unix time. Infinity if it did not, or if unknown."""
     command = ["systemctl", "show", "--value", "--property=ExecMainStartTimestampMonotonic", service]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)  # noqa: S603
@@ -50,23 +50,25 @@ def started_at(service: str) -> float:
 
 
 def own_address(toward: str = "") -> str:
-    """The source address of the route to one seed, or of the default route; "" if there is none. The agent and
-    `install` use `mirror.config.settings.own_address.detect`."""
+    """Return the source address of the route to one seed, or of the default route, or "" if there is no route.
+
+    The agent and `install` use `mirror.config.settings.own_address.detect` instead.
+    """
     return next(iter(source_addresses(toward.rpartition(":")[0].strip("[]") or ANYWHERE)), "")
 
 
 def program() -> Path:
-    """The command `skvaller` of this installation."""
+    """Return the path of this installation's `skvaller` command."""
     return Path(sys.executable).parent / "skvaller"
 
 
 def hidden_by(path: Path) -> Path | None:
-    """The directory above it that the service does not see; None when it sees the path."""
-    return next((place for place in HIDDEN if path.is_relative_to(place)), None)
+    """Return the directory that hides a path from the service, or None if the service can see it."""
+    return next((directory for directory in HIDDEN if path.is_relative_to(directory)), None)
 
 
 def trouble_with(file: Path) -> str:
-    """Why a service of root's cannot use the program, or should not; "" when it can."""
+    """Return why a service that runs as root cannot or should not use this program, or "" if it can."""
     if not file.exists():
         return f"{file} does not exist"
     for path in (file, Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix)):

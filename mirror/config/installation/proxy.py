@@ -1,8 +1,8 @@
-"""Gives the agent the proxy through which the runtime reaches registries.
+"""Configures the agent's service with the HTTP proxy that the container runtime uses.
 
-The variables go into a file that only root can read: a proxy's URL may have a password, and `systemctl show` prints a
-unit's own variables to every user. Their names are in lower case, so those in capitals that an operator gives the
-service take precedence (`mirror.upstream.proxies`).
+The variables go into a file that only root can read, because a proxy's URL may contain a password and `systemctl show`
+prints a unit's own variables to every user. Their names are in lower case, so that upper-case variables which an
+operator sets for the service take precedence (`mirror.upstream.proxies`).
 
 Source: systemd.exec(5), "EnvironmentFile"; Docker's manual, "Daemon proxy configuration".
 """

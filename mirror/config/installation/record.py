@@ -1,9 +1,9 @@
-"""Which files of this machine `skvaller install` made, so that `skvaller uninstall` takes away those and no others.
+"""Records which files `skvaller install` created, so that `skvaller uninstall` removes exactly those.
 
-The record has a fingerprint of each text that was written to a file. It is kept before the file changes, so a run that
-was interrupted can be repeated or undone. A file whose fingerprint is not in the record was made or changed by somebody
-else: it is neither replaced nor removed. *Notes* hold what else a later run must know. They can contain passwords, so
-only root can read the record.
+The record has a fingerprint of every version that was written to a file. It is saved before the file changes, so an
+interrupted run can be repeated or undone. A file whose fingerprint is not in the record was created or edited by
+someone else, and is neither replaced nor removed. *Notes* hold other data that a later run needs. They can contain
+passwords, so only root can read the record.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LINK: Final = "-> "
 
 
 class Record:
-    """The files of ours, by the record at `path`."""
+    """Writes and removes the installed files, and tracks them in the record at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -35,25 +35,25 @@ class Record:
 
     @property
     def files(self) -> list[Path]:
-        """All that were made, the last first."""
+        """All recorded files, the newest first."""
         return [Path(name) for name in reversed(self._made)]
 
     def is_ours(self, path: Path) -> bool:
-        """Whether the file is as it was written here."""
+        """Whether the file is unchanged since `skvaller install` wrote it."""
         return fingerprint(path) in self._made.get(str(path), ())
 
     def note(self, name: str) -> Mapping[str, Any]:
-        """What `remember` stored under that name; empty if nothing."""
+        """Return the note that `remember` stored under this name, or an empty one."""
         return self._notes.get(name, {})
 
     def remember(self, name: str, note: Mapping[str, Any]) -> None:
-        """Store a note, which must fit into JSON."""
+        """Store a note, which must be serializable as JSON."""
         if note != self.note(name):
             self._notes[name] = dict(note)
             self._save()
 
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
-        """Write a file. One that somebody else changed is replaced only `over_changes`, and then stays theirs.
+        """Write a file. A file that someone else edited is replaced only with `over_changes`, and is not recorded then.
 
         An existing file keeps its owner, and loses the permissions that `mode` lacks. It never gains any.
         """
@@ -61,11 +61,11 @@ class Record:
         return guarded(path, partial(self._write, path, data, mode, over_changes=over_changes))
 
     def link(self, path: Path, target: Path) -> Change:
-        """Make a symbolic link, unless something is there."""
+        """Create a symbolic link, unless the path already exists."""
         return guarded(path, partial(self._link, path, target))
 
     def remove(self, path: Path) -> Change | None:
-        """Remove a file of ours; None when there is none. It is left when it is not as it was written."""
+        """Remove an installed file, unless it was edited. Returns None if it does not exist."""
         if fingerprint(path) is None:
             return None
         if not self.is_ours(path):
@@ -73,32 +73,32 @@ class Record:
         return guarded(path, partial(self._remove, path))
 
     def forget(self) -> None:
-        """Remove the record itself, and the directories of ours that are empty by now."""
+        """Remove the record itself, and the installation's directories that are now empty."""
         if is_rehearsed():
             return
         self.path.unlink(missing_ok=True)
         for directory in {self.path.parent, *(file.parent for file in self.files)}:
             if directory.name in {"skvaller", "docker.service.d"}:
-                with suppress(OSError):  # there is something else in it, or it is gone
+                with suppress(OSError):  # it is not empty, or already gone
                     directory.rmdir()
 
     def _write(self, path: Path, data: bytes, mode: int, *, over_changes: bool) -> Change:
         found, new = fingerprint(path), hashlib.sha256(data).hexdigest()
         if found == new:
-            return self._close(path, mode)
+            return self._restrict_mode(path, mode)
         ours = found is None or self.is_ours(path)
         if not ours and not over_changes:
             raise FileTextError("it exists, and `skvaller install` did not write it: move it away and try again")
         if ours:
-            self._note(path, new)
+            self._record_fingerprint(path, new)
         if path.exists():
-            self._close(path, mode)
+            self._restrict_mode(path, mode)
             replace(path, data)
         else:
             _write_within(path, data, mode)
         return Change(path, Action.CREATED if found is None else Action.CHANGED)
 
-    def _close(self, path: Path, mode: int) -> Change:
+    def _restrict_mode(self, path: Path, mode: int) -> Change:
         """Remove the permissions that `mode` lacks."""
         now = path.stat().st_mode & 0o777
         if not now & ~mode:
@@ -113,7 +113,7 @@ class Record:
         if os.path.lexists(path):
             return Change(path, Action.SKIPPED, "another file exists there")
         if not is_rehearsed():
-            self._note(path, f"{_LINK}{target}")
+            self._record_fingerprint(path, f"{_LINK}{target}")
             _make_directories(path)
             path.symlink_to(target)
         return Change(path, Action.CREATED, f"a link to {target}")
@@ -122,8 +122,8 @@ class Record:
         remove(path, 0)
         return Change(path, Action.REMOVED)
 
-    def _note(self, path: Path, mark: str) -> None:
-        """Write down that this is ours, before it is there."""
+    def _record_fingerprint(self, path: Path, mark: str) -> None:
+        """Record a fingerprint, before the file is written."""
         marks = self._made.setdefault(str(path), [])
         if mark not in marks:
             marks.append(mark)
@@ -134,7 +134,7 @@ class Record:
 
 
 def fingerprint(path: Path) -> str | None:
-    """What tells a file from others; None when there is none."""
+    """Return a file's SHA-256 hash or a link's target, or None if the path does not exist."""
     if path.is_symlink():
         return f"{_LINK}{path.readlink()}"
     try:
@@ -155,8 +155,10 @@ def _load(path: Path) -> tuple[dict[str, list[str]], dict[str, dict[str, Any]]]:
 
 
 def _make_directories(file: Path) -> None:
-    """Make those that are missing above a file. Everybody can look into them, whatever root's umask is: the commands
-    read the agent's port from the settings."""
+    """Create the missing parent directories of a file, readable by all users regardless of root's umask.
+
+    Commands that ordinary users run read the agent's port from the settings.
+    """
     for directory in reversed([each for each in file.parents if not each.exists()]):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)

@@ -1,4 +1,4 @@
-"""Settings as lines of a file: new ones, and changes that leave everything else in it as it is."""
+"""Edits the settings file line by line, so that its comments and all other settings are preserved."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TABLE = re.compile(r"^[ \t]*\[", re.MULTILINE)
 
 
 def toml_value(default: object, text: str) -> object:
-    """The text of a setting, as a value of the kind that its default has."""
+    """Convert the text of a setting to a TOML value with the type of its default."""
     if isinstance(default, bool):
         return text.lower() in {"true", "on", "yes"}
     if isinstance(default, tuple):
@@ -30,9 +30,9 @@ def toml_value(default: object, text: str) -> object:
 
 
 def with_settings(text: str, changes: Mapping[str, object]) -> str:
-    """The text with these settings in it, and without those that are None.
+    """Return the text with these settings changed or added. A value of None removes a setting.
 
-    Raises `FileTextError` when that cannot be done by changing single lines.
+    Raises `FileTextError` if that cannot be done by changing single lines.
     """
     before = settings_in(text)
     for name, value in changes.items():

@@ -1,10 +1,12 @@
-"""The systemd units of a plain machine.
+"""Generates the systemd units for a plain machine.
 
-`SERVICE` is the agent; its settings are in a file of their own. `HOSTS` configures the runtimes to use the agent while
-it runs, and undoes that when it stops: another process on its port would be sent the credentials for private images.
-Only the registries of pushed images stay configured, so that their names never lead to the DNS or another registry.
-`PUSHED` has that configuration renewed when the agent lists another such registry (`mirror.push.registries_file`).
-`DOCKER_DROP_IN` has it renewed whenever Docker reads its own (`mirror.config.runtimes.docker` says why).
+`SERVICE` runs the agent, whose settings are in a separate file. `HOSTS` configures the runtimes to use the agent while
+it runs, and reverts that when it stops. Otherwise another process on the agent's port would receive the credentials for
+private images. Only the registries of pushed images stay configured, so that their names never reach the DNS or another
+registry.
+
+`PUSHED` reloads `HOSTS` when the agent lists another such registry (`mirror.push.registries_file`). `DOCKER_DROP_IN`
+reloads it whenever Docker reads its own configuration (`mirror.config.runtimes.docker` explains why).
 """
 
 from __future__ import annotations
@@ -35,15 +37,15 @@ After=network-online.target containerd.service
 [Service]
 ExecStart=@program@ serve --config @settings@
 EnvironmentFile=-@proxy@
-# Dying is safe: containerd goes to the registry. So a start that fails is tried again for ever.
+# While the agent is down, containerd uses the registry, so a failed start is retried without a limit.
 Restart=always
 RestartSec=2
 # A running transfer may take the 20 s of grace_s to end.
 TimeoutStopSec=30
 LimitNOFILE=65536
 
-# Root, since containerd's socket and content are root's, but without what else root may do. The one capability is for a
-# client_port below 1024, which no ordinary user can take while the agent is away.
+# It runs as root, who owns containerd's socket and content, but with one capability only. That allows a client_port
+# below 1024, which no ordinary user can bind while the agent is down.
 CapabilityBoundingSet=CAP_NET_BIND_SERVICE
 NoNewPrivileges=yes
 # It writes to /var/lib/skvaller and, where the settings name other directories, to these.
@@ -127,7 +129,7 @@ def unit_texts(
     configure: Sequence[str] = (),
     pushed: Path | None = None,
 ) -> dict[str, str]:
-    """The text of each unit by its name. The agent may write to the directories `writes`, which have to be there.
+    """Return the text of each unit by its name. The agent may write to the directories `writes`, which must exist.
 
     `configure` has the flags of `skvaller configure`, and `pushed` is the file for its `--pushed-registries`.
     """
@@ -135,21 +137,21 @@ def unit_texts(
     flags = "".join(f" {word}" for word in configure)
     if pushed:
         texts |= {f"{PUSHED}.path": _PUSHED_PATH, f"{PUSHED}.service": _PUSHED_SERVICE}
-        flags += f" --pushed-registries {_word(pushed)}"
-    places = {
+        flags += f" --pushed-registries {_quoted(pushed)}"
+    replacements = {
         "@wants@": f"Wants={PUSHED}.path\n" if pushed else "",
         "@pushed@": str(pushed).replace("%", "%%"),
         "@flags@": flags,
         "@stop@": f"configure --only-named{flags}" if "--registry" in configure else "cleanup --only-hosts",
         "@proxy@": str(PROXY_FILE),
-        "@program@": _word(program),
-        "@settings@": _word(settings),
-        "@writes@": "".join(f"ReadWritePaths={_word(each)}\n" for each in writes),
+        "@program@": _quoted(program),
+        "@settings@": _quoted(settings),
+        "@writes@": "".join(f"ReadWritePaths={_quoted(each)}\n" for each in writes),
     }
-    return {name: _HEAD + re.sub("@[a-z]+@", lambda mark: places[mark[0]], text) for name, text in texts.items()}
+    return {name: _HEAD + re.sub("@[a-z]+@", lambda mark: replacements[mark[0]], text) for name, text in texts.items()}
 
 
-def _word(path: Path) -> str:
-    """A path as one word of a command line; the percent sign begins one of systemd's specifiers."""
+def _quoted(path: Path) -> str:
+    """Quote a path as one argument of a unit's command line. A percent sign would start a systemd specifier."""
     text = str(path).replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{text}"' if " " in text else text

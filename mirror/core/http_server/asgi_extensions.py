@@ -1,20 +1,20 @@
-"""What a server may offer beyond ASGI's plain body messages: moving bytes that the app never reads.
+"""ASGI extensions that let an app send bytes from a file or a socket without reading them.
 
-An app looks for these names in `scope["extensions"]` and, where one is there, sends a message of that type in place
-of `http.response.body`. The answer must have a Content-Length, and a last `http.response.body` ends it.
+If `scope["extensions"]` has one of these names, the app may send a message of that type instead of
+`http.response.body`. The response must have a Content-Length, and ends with a final `http.response.body`.
 
-- `ZERO_COPY_SEND` is ASGI's own ("Zero Copy Send" in its extensions): `file` (a descriptor, or an object that has
-  one), `offset` and `count` (by default from the file's position to its end), `more_body`; and, beyond ASGI's,
-  `is_kept` (see `mirror.core.content.chunks.FilePiece`).
-- `SPLICE` is this project's: `socket` (non-blocking), `count` (how many of its bytes), `silence_s` (how long it may
-  give nothing although the client would take it).
+- `ZERO_COPY_SEND` is ASGI's standard "Zero Copy Send". Its keys are `file` (a descriptor, or an object that has one),
+  `offset` and `count` (by default from the file's position to its end), and `more_body`. This project adds `is_kept`
+  (see `mirror.core.content.chunks.FilePiece`).
+- `SPLICE` is this project's own. Its keys are `socket` (non-blocking), `count` (the number of bytes), and `silence_s`
+  (how long the socket may deliver nothing while the client is ready).
 
-In either case `send` returns when all bytes are with the kernel, and raises one of the errors below otherwise. After
-`EndedEarlyError` the answer is whole up to there and can go on from another source. The entry of `SPLICE` has two
-functions. `moved` returns how many bytes of the current message are with the kernel, and `source_s` how long the last
-message of either kind waited for its file or socket.
+For both, `send` returns once the kernel has all the bytes, or raises one of the errors below. After `EndedEarlyError`
+the response is correct so far, and can continue from another source. The scope's entry for `SPLICE` has two functions.
+`moved` returns how many bytes of the current message the kernel has. `source_s` returns how long the last message of
+either type waited for its file or socket.
 
-`REASON` is a key of `http.response.start`: text that is appended to the status line. Other servers ignore it.
+`REASON` is a key of `http.response.start`, with text to append to the status line. Other servers ignore it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ REASON: Final = "skvaller.response.reason"
 
 
 class ClientGoneError(ConnectionError):
-    """The client left, or took nothing for too long; the connection is closed. `sent` bytes of the message went out."""
+    """The client disconnected or stalled after `sent` bytes of the message. The connection is closed."""
 
     def __init__(self, message: str, sent: int) -> None:
         super().__init__(message)
@@ -35,7 +35,7 @@ class ClientGoneError(ConnectionError):
 
 
 class EndedEarlyError(OSError):
-    """The file or socket gave only `sent` bytes, and those went out; says why."""
+    """The file or socket ended or failed after `sent` bytes, all of which went to the client."""
 
     def __init__(self, message: str, sent: int) -> None:
         super().__init__(message)

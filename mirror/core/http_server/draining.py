@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 NEXT_RANGE_S: Final = 10.0
 """How long the next range of a layer may take to be requested: containerd's layers take turns."""
 LAST_RANGES_S: Final = 1.0
-"""The same after a response has reached the layer's end. Its last bytes may only have reached the socket's buffer."""
+"""Replaces `NEXT_RANGE_S` once a response has reached the layer's end. Its last bytes may still be in a buffer."""
 CHECK_S: Final = 0.1
 LAYERS_MAX: Final = 1024
 

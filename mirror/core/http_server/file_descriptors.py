@@ -1,6 +1,6 @@
-"""File descriptors: a pull that would take the last ones is refused at once, which sends the runtime to the registry.
+"""Refuses new pulls when the process is about to run out of file descriptors. The runtime then uses the registry.
 
-What is kept back is for gossip, probes, answers that are running, and for telling that to whoever asks.
+The reserve is for gossip, health probes, responses in progress, and the refusals themselves.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor
 
 RESERVED: Final = 64
-"""Descriptors that no new answer gets, or a quarter of them all if that is less."""
+"""The number of descriptors that new responses may not use, or a quarter of the limit if that is less."""
 ANSWER_DESCRIPTORS: Final = 8
-"""The most that one answer takes: connections to the client and a source, their duplicates, a file, a pipe."""
+"""The most that one response needs: connections to the client and a source, their duplicates, a file, a pipe."""
 UNSEEN_MAX: Final = 4096
-"""How many may be opened beside answers between two counts: idle connections above all."""
+"""The margin for descriptors that are opened between two counts outside of responses, mostly idle connections."""
 CONNECTIONS_SHARE: Final = 8
-"""One listening port may have this part of all descriptors for connections."""
+"""The connections of one listener may use the descriptor limit divided by this."""
 
 log = logging.getLogger("mirror.server.descriptors")
 
 
 def descriptor_limit() -> int:
-    """How many this process may have, now: `prlimit` can change it at any time."""
+    """Return the process's current limit of descriptors. It is read each time, because `prlimit` can change it."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit if limit != resource.RLIM_INFINITY else 1 << 30
 
 
 class Descriptors:
-    """Counts what is open, but only when it may matter: between two counts each answer is charged with the most."""
+    """Estimates the open descriptors by charging each response the maximum, and counts them only near the limit."""
 
     def __init__(self) -> None:
         self._used = _count_open()
@@ -48,13 +48,13 @@ class Descriptors:
 
     @contextmanager
     def for_answer(self) -> Iterator[None]:
-        """While an answer is prepared. Raises `UnavailableError` at once when there are too few for it."""
+        """Reserve descriptors while a response is prepared. Raises `UnavailableError` if too few are left."""
         limit = descriptor_limit()
-        most = limit - min(RESERVED, limit // 4)
+        usable = limit - min(RESERVED, limit // 4)
         self._used += ANSWER_DESCRIPTORS
-        if self._used + UNSEEN_MAX > most:
+        if self._used + UNSEEN_MAX > usable:
             self._used = _count_open() + (self._opening + 1) * ANSWER_DESCRIPTORS
-        short, self._short = self._short, self._used > most
+        short, self._short = self._short, self._used > usable
         if self._short:
             if not short:
                 log.warning(
@@ -71,26 +71,26 @@ class Descriptors:
 
 
 class WithinLimits:
-    """A source that refuses what there are no descriptors for."""
+    """Wraps a source, and refuses requests while file descriptors are short."""
 
     def __init__(self, source: Source, descriptors: Descriptors) -> None:
         self._source = source
         self._descriptors = descriptors
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Resolve a request in the wrapped source, if enough descriptors are left."""
         with self._descriptors.for_answer():
             return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the source does."""
+        """Open an object in the wrapped source, if enough descriptors are left."""
         with self._descriptors.for_answer():
             return await self._source.open(request)
 
 
 def _count_open() -> int:
     try:
-        return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (needs no object for each)
+        return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (avoids a Path object per entry)
     except OSError as error:
         if error.errno in {errno.EMFILE, errno.ENFILE}:  # counting takes a descriptor too
             return descriptor_limit()

@@ -1,7 +1,8 @@
-"""Threads that libraries start themselves. One that cannot have them ends the process, often without a word.
+"""Reserves threads for libraries that start their own. They abort the process if they cannot, often without a message.
 
-ZeroMQ and gRPC start theirs with the agent, so it takes no more for itself than leaves them enough. libuv starts its
-own at the first look-up of a host name. That would be at a pull, when there may be none left, so one is made early.
+ZeroMQ and gRPC start their threads when the agent starts, so the agent limits its own pool to leave them enough. libuv
+starts its threads at the first DNS lookup. That would be during a pull, when none may be left, so the agent triggers a
+lookup early.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ from typing import Final
 ZEROMQ: Final = 2
 LIBUV: Final = 4
 GRPC: Final = 3
-"""Beside one for each processor, of which it counts at least 4 and at most 16."""
+"""gRPC also starts one thread per processor, but at least 4 and at most 16."""
 OTHERS: Final = 4
-"""The watchdog, and some for a moment, such as for a look-up of gossip."""
+"""The watchdog, and short-lived threads such as those for gossip's DNS lookups."""
 
 log = logging.getLogger("mirror.server.library_threads")
 
 
 def threads_left(wanted: int, *, grpc: bool) -> int:
-    """How many threads the agent may start for its own work, up to `wanted`; `grpc` says whether it will be used.
+    """Return how many threads the agent may start for its own work, up to `wanted`.
 
-    Raises `OSError` when there is none.
+    `grpc` is whether gRPC will be used. Raises `OSError` if no thread is left.
     """
     others = OTHERS + ZEROMQ + LIBUV + (GRPC + min(max(os.cpu_count() or 1, 4), 16) if grpc else 0)
-    found = _try(others + wanted)
+    found = _count_startable(others + wanted)
     if found == others + wanted:
         return wanted
     advice = "raise the limit of tasks (TasksMax= of systemd, podPidsLimit of the kubelet, ulimit -u)"
@@ -40,13 +41,13 @@ def threads_left(wanted: int, *, grpc: bool) -> int:
 
 
 async def start_look_ups() -> None:
-    """Have libuv start its threads."""
-    # An address needs no name server. Without a type of socket uvloop does not read it itself.
+    """Make libuv start its threads now."""
+    # An IP address needs no name server. Without a socket type, uvloop passes it to libuv instead of parsing it.
     await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 0)
 
 
-def _try(count: int) -> int:
-    """How many threads can run at the same time, up to `count`."""
+def _count_startable(count: int) -> int:
+    """Return how many threads can run at once, up to `count`, by starting them."""
     tried = threading.Event()
     threads: list[threading.Thread] = []
     with suppress(RuntimeError):

@@ -1,7 +1,8 @@
-"""One listening socket and the app behind it, under uvicorn, as a part of a larger process.
+"""Serves an ASGI app on one port with uvicorn, as one of several servers in the process.
 
-uvicorn's own signal handling is left out (the process has several servers and other things to end in order), and the
-socket is bound here, so that an address in use is a clear error and the watchdog can close it from its thread.
+uvicorn's signal handling is disabled, because the agent must stop its servers and other parts in order. The socket is
+bound here and not by uvicorn, so that an address in use gives a clear error and the watchdog can close the socket from
+its thread.
 """
 
 from __future__ import annotations
@@ -39,11 +40,11 @@ KEEP_ALIVE_S: Final = 75
 
 
 class ListenError(Exception):
-    """A port cannot be listened on; says which and what to do."""
+    """A port cannot be bound. The message names it and says what to check."""
 
 
 class HttpServer:
-    """Serves `app` on `address`:`port` from `bind` until `stop`; the observer is told of requests over the limits.
+    """Serves `app` on `address`:`port` from `bind` until `stop`. `observer` counts requests that exceed a limit.
 
     With `drains`, the port stays open after `stop` for pulls in parallel ranges (`mirror.core.http_server.draining`).
     `at_hand` is ignored; earlier releases pass it.
@@ -89,13 +90,13 @@ class HttpServer:
         self._server = _Server(config, pulls)
 
     def bind(self) -> socket.socket:
-        """Take the port, and accept connections from now on. Raises `ListenError`."""
+        """Bind the port and start listening. Raises `ListenError`."""
         family = socket.AF_INET6 if ip_address(self.address).version == 6 else socket.AF_INET
-        # With the protocol named: only then asyncio sets TCP_NODELAY, without which each answer waits 40 ms.
+        # asyncio sets TCP_NODELAY only if the protocol is explicit. Without it, each response is delayed by 40 ms.
         listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if self.address == "::":  # for IPv4 as well, whatever the machine's default is
+            if self.address == "::":  # accept IPv4 too, regardless of the machine's default
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             listener.bind((self.address, self.port))
             listener.listen(BACKLOG)
@@ -109,7 +110,7 @@ class HttpServer:
         return listener
 
     async def serve(self) -> None:
-        """Answer until `stop`, then let running answers end within the grace period."""
+        """Serve requests until `stop`, and then let running responses finish within the grace period."""
         assert self.socket is not None, "bind comes before serve"
         try:
             await self._server.serve(sockets=[self.socket])
@@ -117,14 +118,14 @@ class HttpServer:
             self._zero_copy.close()
 
     def stop(self, grace_s: float | None = None) -> None:
-        """Accept no more; `serve` returns when the running answers have ended. `grace_s` replaces the grace period."""
+        """Stop accepting connections, so that `serve` returns. `grace_s` overrides the grace period."""
         if grace_s is not None:
             self._server.config.timeout_graceful_shutdown = max(1, round(grace_s))
         self._server.stop()
 
 
 class _Server(Server):
-    """Without uvicorn's tick, which looks ten times a second whether it is to stop, and once what date it is."""
+    """uvicorn's server without its tick, which wakes ten times a second to check for a stop and to update the date."""
 
     def __init__(self, config: Config, pulls: RangedPulls | None) -> None:
         super().__init__(config)
@@ -159,4 +160,4 @@ class _State(ServerState):
 
     @default_headers.setter
     def default_headers(self, _: list[tuple[bytes, bytes]]) -> None:
-        """Nothing: uvicorn begins with none."""
+        """Ignore the empty list that uvicorn assigns at startup."""

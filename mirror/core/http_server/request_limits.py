@@ -1,10 +1,12 @@
-"""The limits of one connection to a face: how large a request may be, and how long it may take to arrive.
+"""Limits the size of requests, the time that they take to arrive, and the number of connections of a listener.
 
-And how long a client may take nothing of what was written to it: uvicorn waits for it without end, also when it closes.
-httptools takes a head of any size at any pace, and uvicorn a connection that never says anything. This class stands
-between them and `mirror.core.http_server.zero_copy`. What is over a limit is told to its client where that is still
-possible, and the connection is closed; an observer counts it. A face that is full closes the connection that has been
-idle the longest, so that those who only hold connections do not keep out who has a request. Some are kept for probes.
+httptools accepts a request head of any size at any speed. uvicorn waits forever for a client that sends nothing, or
+that stops reading, even during a close. `LimitedProtocol` adds these limits, and `mirror.core.http_server.zero_copy`
+builds on it.
+
+A request that exceeds a limit gets an error response if that is still possible. Its connection is closed, and an
+observer counts it. A full listener closes the connection that has been idle longest, so that idle clients cannot block
+new requests. A few connections are reserved for `/livez` and `/readyz`.
 
 Source: RFC 9110 sections 15.5.14 (413) and 15.5.15 (414), RFC 6585 section 5 (431).
 """
@@ -25,38 +27,38 @@ if TYPE_CHECKING:
     from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
 URL_BYTES_MAX: Final = 8 * 1024
-"""A path has at most 255 characters of name and 135 of digest; the page of a list adds what its registry likes."""
+"""A path has at most 255 characters of name and 135 of digest. A paginated list adds the registry's own query."""
 HEAD_BYTES_MAX: Final = 64 * 1024
-"""Request line and headers together. Tokens of registries reach 16 KiB."""
+"""The limit for the request line and the headers together. Registry tokens can reach 16 KiB."""
 HEADERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""Nobody needs to send a body. A client that pushes something small can still read why that was refused."""
+"""Pulls send no body. This allowance lets a client that pushes something small read why it was refused."""
 LARGE_BODY: Final = "skvaller.large_body"
 """An app sets this key in the scope of an authorized upload. It then limits the body's size and time itself."""
 PIPELINED_MAX: Final = 16
-"""Requests of one connection that wait for the answer to the one before."""
+"""The maximum number of requests on one connection that wait for an earlier response."""
 REQUEST_S_MAX: Final = 10.0
-"""How long a request may take to arrive, and the first one to begin."""
+"""How long a request may take to arrive. For the first request, the time starts when the client connects."""
 CONNECTIONS_MAX: Final = 2048
-"""Of one face. An idle one costs a descriptor and some 10 KiB. Where few descriptors are allowed it is less."""
+"""The limit per listener, or less if descriptors are scarce. An idle connection costs one and about 10 KiB."""
 _TLS_HANDSHAKE: Final = b"\x16\x03"
 
 
 PROBES: Final = frozenset({b"/livez", b"/readyz"})
 PROBES_SHARE: Final = 32
-"""One in so many connections is kept for probes while all the others are at work."""
+"""One in this many connections is reserved for health probes while all the others are busy."""
 
 
 class RefusalObserver(Protocol):
-    """Is told who was turned away, for metrics."""
+    """Counts refused requests and connections, for metrics."""
 
     def refused(self, reason: str) -> None:
-        """A request or a connection was refused; `reason` is one word."""
+        """Count a refusal. `reason` is a single word."""
         ...
 
 
 class LimitedProtocol(HttpToolsProtocol):
-    """One connection of a client, within the limits."""
+    """uvicorn's protocol for one client connection, with the limits of this module."""
 
     def __init__(self, observer: RefusalObserver | None, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -70,38 +72,38 @@ class LimitedProtocol(HttpToolsProtocol):
         self._only_probes = False
         self._has_received = False
         self._unsent = 0
-        self._taken_at = 0.0
-        self._looking: asyncio.TimerHandle | None = None
+        self._progress_at = 0.0
+        self._stall_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Take the connection, if need be in the place of an idle one."""
+        """Accept the connection. If the listener is full, close the longest idle one, or else this one."""
         super().connection_made(transport)
         self.quiet_since = self.loop.time()
         self._set_deadline()
-        self._look_later()
-        most = min(CONNECTIONS_MAX, descriptor_limit() // CONNECTIONS_SHARE)
-        if len(self.connections) > most - most // PROBES_SHARE:
+        self._schedule_stall_check()
+        limit = min(CONNECTIONS_MAX, descriptor_limit() // CONNECTIONS_SHARE)
+        if len(self.connections) > limit - limit // PROBES_SHARE:
             others = [each for each in self.connections if isinstance(each, LimitedProtocol) and each is not self]
             idle = [each for each in others if not each.is_answering]
-            if len(self.connections) > most:
+            if len(self.connections) > limit:
                 min(idle, key=lambda each: each.quiet_since, default=self).give_way()
             self._only_probes = not idle
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the deadlines."""
+        """Cancel the timers."""
         self._clear_deadline()
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
         super().connection_lost(exc)
 
     @property
     def is_answering(self) -> bool:
-        """Whether a request has arrived whose answer is not complete."""
+        """Whether a request has arrived whose response is not complete."""
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is not None and not cycle.response_complete
 
     def give_way(self) -> None:
-        """Close, for another connection; at once when it was closed before and its client does not read to the end."""
+        """Close this connection because the listener is full. Abort it if an earlier close is still pending."""
         self._count("connections")
         self.connections.discard(self)
         if self.transport.is_closing():
@@ -109,7 +111,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self.transport.close()
 
     def data_received(self, data: bytes) -> None:
-        """Read on."""
+        """Parse received bytes, and enforce the deadline and the size limit of a request head."""
         if self.transport.is_closing():
             return
         is_first, self._has_received = not self._has_received, True
@@ -119,16 +121,16 @@ class LimitedProtocol(HttpToolsProtocol):
             return
         self._unparsed += len(data)
         super().data_received(data)
-        # A request that came whole, as nearly all do, needs no deadline.
+        # Nearly all requests arrive in one read, and need no deadline.
         if self._deadline is None and (not self.is_answering or self.cycle.more_body):
             self._set_deadline()
-        # A head is measured when it is complete. This one goes on and on.
+        # `on_headers_complete` checks a finished head. This catches one that never ends.
         if self._unparsed > HEAD_BYTES_MAX and not self.transport.is_closing():
             self._refusal = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "head"
             self.send_400_response("")
 
     def on_headers_complete(self) -> None:
-        """Measure the head before anything is done about it."""
+        """Check the request head against the limits before uvicorn handles it."""
         size, has_body = len(self.url), False
         for name, value in self.headers:
             size += len(name) + len(value) + 4
@@ -147,7 +149,7 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
-        """Measure what comes of a body; nobody reads it."""
+        """Enforce the size limit of a body, unless it is an authorized upload."""
         self._unparsed = 0
         self._body_bytes += len(body)
         if self._body_bytes > BODY_BYTES_MAX and not self._is_uploading:
@@ -155,20 +157,20 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        """The request came in time."""
+        """Cancel the deadline, because the request is complete."""
         self._clear_deadline()
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        """From now on the connection is idle, unless more was asked."""
+        """Record the time from which the connection is idle, unless more requests are pipelined."""
         self.quiet_since = self.loop.time()
         super().on_response_complete()
 
     def send_400_response(self, msg: str) -> None:
-        """Say what is wrong with the request and close; uvicorn calls it whatever that is."""
-        status, word = self._refusal or (HTTPStatus.BAD_REQUEST, "malformed")
-        self._count(word)
-        if not self._has_answered():  # else it would stand in the middle of the answer, or be a second one
+        """Send the status for the exceeded limit, or 400, and close. uvicorn calls this for every parser error."""
+        status, reason = self._refusal or (HTTPStatus.BAD_REQUEST, "malformed")
+        self._count(reason)
+        if not self._has_answered():  # otherwise this would corrupt a response, or add a second one
             body = status.phrase.encode()
             head = f"HTTP/1.1 {status.value} {status.phrase}\r\ncontent-type: text/plain\r\nconnection: close\r\n"
             self.transport.write(f"{head}content-length: {len(body)}\r\n\r\n".encode() + body)
@@ -177,21 +179,21 @@ class LimitedProtocol(HttpToolsProtocol):
         self.transport.close()
 
     def _has_answered(self) -> bool:
-        """Whether the answer to what comes now has begun: it may be complete before the request is."""
+        """Whether the response to the current request has started. It can even end before the request does."""
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is not None and cycle.response_started and (cycle.more_body or not cycle.response_complete)
 
-    def _refuse(self, status: HTTPStatus, word: str) -> None:
-        """Leave the parser, which then fails, whereupon `send_400_response` is called."""
-        self._refusal = status, word
+    def _refuse(self, status: HTTPStatus, reason: str) -> None:
+        """Abort parsing with an exception, which makes uvicorn call `send_400_response`."""
+        self._refusal = status, reason
         raise _OverLimitError
 
-    def _count(self, word: str) -> None:
+    def _count(self, reason: str) -> None:
         if self._observer is not None:
-            self._observer.refused(word)
+            self._observer.refused(reason)
 
     def _set_deadline(self) -> None:
-        self._deadline = self.loop.call_later(REQUEST_S_MAX, self._late)
+        self._deadline = self.loop.call_later(REQUEST_S_MAX, self._on_deadline)
 
     def _clear_deadline(self) -> None:
         if self._deadline is not None:
@@ -199,28 +201,28 @@ class LimitedProtocol(HttpToolsProtocol):
             self._deadline = None
 
     def resume_writing(self) -> None:
-        """The client took something, though as much may wait for it again when it is looked at."""
+        """Record that the client has read. The buffer may be just as full again at the next stall check."""
         self._unsent = 0
         super().resume_writing()
 
-    def _look(self) -> None:
-        """Abort when what waits in the transport has not become less for too long. What is moved waits elsewhere."""
+    def _check_stall(self) -> None:
+        """Abort if the transport's buffer has not changed for `STALL_S`. Zero-copy senders have their own check."""
         now, unsent = self.loop.time(), self.transport.get_write_buffer_size()
         if not unsent or unsent != self._unsent:
-            self._unsent, self._taken_at = unsent, now
-        elif now - self._taken_at >= STALL_S:
+            self._unsent, self._progress_at = unsent, now
+        elif now - self._progress_at >= STALL_S:
             self.transport.abort()
             return
-        self._look_later()
+        self._schedule_stall_check()
 
-    def _look_later(self) -> None:
-        self._looking = self.loop.call_later(STALL_S / 4, self._look)
+    def _schedule_stall_check(self) -> None:
+        self._stall_timer = self.loop.call_later(STALL_S / 4, self._check_stall)
 
     @property
     def _is_uploading(self) -> bool:
         return self.is_answering and LARGE_BODY in self.cycle.scope
 
-    def _late(self) -> None:
+    def _on_deadline(self) -> None:
         if self._is_uploading:
             self._set_deadline()
             return

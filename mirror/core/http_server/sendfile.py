@@ -51,7 +51,7 @@ _TCP_NOTSENT_LOWAT: Final = 25  # Linux 3.12; a Python that was built against ol
 
 
 class Sender:
-    """Sends one piece to a client, and counts the bytes in `sent`.
+    """Sends one chunk of a response to a client, and counts the bytes in `sent`.
 
     Both methods raise `ClientGoneError` if the client left or stalled, and another `OSError` if the source failed.
     """
@@ -301,10 +301,11 @@ def _start_reading(disk: Executor, file: int, start: int, end: int) -> asyncio.F
 
 
 def _read_ahead(file: int, position: int, size: int) -> str:
-    """Bring a window into the page cache, and close the file. Returns why that failed, since nobody may be waiting.
+    """Load a window into the page cache, and close the file. Returns the error message, or "" on success.
 
-    /dev/null takes pages without copying them, so one call waits for all of them. Many small reads would each take the
-    interpreter's lock from the event loop.
+    It does not raise, because the response may have ended and no task may be waiting. /dev/null takes pages without
+    copying them, so one call waits for all of them. Many small reads would each take the interpreter's lock from the
+    event loop.
     """
     try:
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_SEQUENTIAL)  # WILLNEED would read single pages, at more CPU

@@ -1,15 +1,14 @@
-"""Dying is safe, hanging is not: a thread that watches the event loop.
+"""A thread that ends the process if the event loop hangs.
 
-A runtime whose mirror is gone falls back to the registry at once; one whose mirror accepts and never answers waits
-for minutes. So when the loop has been silent for `CLOSE_AFTER_S` the listening sockets are shut, and connections are
-refused; after `EXIT_AFTER_S` the process ends. A loop that turns again in between ends it too, in good order: shut
-listeners cannot be opened again, and the supervisor restarts the agent.
+A runtime whose mirror is gone falls back to the registry at once, but it waits for minutes if the mirror accepts a
+connection and never responds. So after the loop has been stuck for `CLOSE_AFTER_S`, the listening sockets are closed
+and connections are refused. After `EXIT_AFTER_S` the process exits. If the loop recovers in between, the agent shuts
+down cleanly: closed listeners cannot be reopened, and the supervisor restarts the agent.
 
-The loop beats by itself, and the thread looks once a second whether it did, since to wake each other costs several
-times as much; when the last beat was a while ago it looks more often. Silence is counted in the thread's own turns, of
-which none counts for more than twice its time: a process that was stopped as a whole (SIGSTOP, a suspended machine) did
-not hang. Where an agent gets little CPU, the loop may wait for seconds while threads have their turns; there it has
-more `patience`.
+The loop increments a counter (a *beat*), and the thread polls it once a second, or more often after a missed beat.
+Waking each other would cost several times as much. One sleep of the thread adds at most twice its planned length to the
+measured stall, so a process that was paused as a whole (SIGSTOP, a suspended machine) is not considered hung. With
+little CPU, the loop can wait for seconds behind other threads; `patience` extends the limits for that case.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.watchdog")
 
 BEAT_S: Final = 0.5
-"""The loop beats this often."""
+"""The interval between the loop's beats."""
 CALM_S: Final = 1.0
-"""So often the thread looks."""
+"""How often the thread checks for a beat."""
 TURN_S: Final = 0.25
-"""And so often while no beat comes."""
+"""How often it checks while beats are missing."""
 CLOSE_AFTER_S: Final = 3.0
 EXIT_AFTER_S: Final = 10.0
 EXIT_CODE: Final = 70
@@ -47,8 +46,8 @@ EXIT_CODE: Final = 70
 class Watchdog:
     """Watches `loop` from `start` until `stop`.
 
-    Both are called on the loop: `on_beat` every `BEAT_S`, with how late that was (seconds), and `on_stall` once the
-    loop turns again. The loop may be silent for `patience` times as long as usual.
+    `on_beat` is called every `BEAT_S`, with the seconds by which the beat was late. `on_stall` is called when the loop
+    recovers after the listeners were closed. Both run on the loop. `patience` multiplies the time limits.
     """
 
     def __init__(
@@ -72,8 +71,8 @@ class Watchdog:
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
 
     def start(self) -> None:
-        """Begin to watch."""
-        self._wait()
+        """Start the beats and the thread."""
+        self._schedule_beat()
         self._thread.start()
 
     def stop(self) -> None:
@@ -83,7 +82,7 @@ class Watchdog:
         self._stopped.set()
         self._thread.join()
 
-    def _wait(self) -> None:
+    def _schedule_beat(self) -> None:
         wait_s = to_tick(BEAT_S)
         self._due = time.monotonic() + wait_s
         self._next = self._loop.call_later(wait_s, self._beat)
@@ -91,28 +90,30 @@ class Watchdog:
     def _beat(self) -> None:
         late_s = time.monotonic() - self._due
         self._beats += 1
-        self._wait()
+        self._schedule_beat()
         self._on_beat(max(0.0, late_s))
 
     def _watch(self) -> None:
-        seen, silent_s, closed, turn_s = 0, 0.0, False, CALM_S
+        seen, silent_s, closed, sleep_s = 0, 0.0, False, CALM_S
         before = time.monotonic()
-        while not self._stopped.wait(turn_s):
+        while not self._stopped.wait(sleep_s):
             now = time.monotonic()
             if self._beats == seen:
-                silent_s += max(0.0, min(now - max(before, self._due), 2 * turn_s))
+                silent_s += max(0.0, min(now - max(before, self._due), 2 * sleep_s))
             else:
-                seen, silent_s = self._beats, max(0.0, min(now - self._due, turn_s))
-            before, turn_s = now, TURN_S if silent_s > 2 * BEAT_S else CALM_S
+                seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))
+            before, sleep_s = now, TURN_S if silent_s > 2 * BEAT_S else CALM_S
             if silent_s >= self._close_after_s and not closed:
                 closed = True
                 self._close()
             if silent_s >= self._exit_after_s:
-                _say(f"the event loop was silent for {self._exit_after_s:.0f} s: the process ends")
+                _write_to_stderr(f"the event loop was silent for {self._exit_after_s:.0f} s: the process ends")
                 os._exit(EXIT_CODE)
 
     def _close(self) -> None:
-        _say(f"the event loop has been silent for {self._close_after_s:.0f} s: no more connections are accepted")
+        _write_to_stderr(
+            f"the event loop has been silent for {self._close_after_s:.0f} s: no more connections are accepted"
+        )
         for listener in self._listeners:
             with contextlib.suppress(OSError):  # closed already
                 _close_beneath(listener)
@@ -122,16 +123,16 @@ class Watchdog:
 
 
 def _close_beneath(listener: socket.socket) -> None:
-    """Close the kernel's socket and leave its descriptor to the loop, with one behind it that listens on nothing.
+    """Close the listening socket, but keep its descriptor valid for the loop by swapping in an unbound socket.
 
-    Were the socket only shut down, epoll would tell of that, and libuv would abort the process: it expects nothing but
-    connections there.
+    After a plain shutdown, epoll would report an event. libuv expects only connections there, and would abort the
+    process.
     """
-    with socket.socket(listener.family, listener.type) as deaf:
-        os.dup2(deaf.fileno(), listener.fileno(), inheritable=False)
+    with socket.socket(listener.family, listener.type) as unbound:
+        os.dup2(unbound.fileno(), listener.fileno(), inheritable=False)
 
 
-def _say(message: str) -> None:
-    # Not through logging: its locks may be what the loop hangs on. A full disk behind stderr must not end this thread.
+def _write_to_stderr(message: str) -> None:
+    # Bypass logging, because the loop may hang on its locks. A full disk behind stderr must not end this thread.
     with contextlib.suppress(OSError):
         os.write(2, f"skvaller watchdog: {message}\n".encode())
