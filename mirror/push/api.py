@@ -66,8 +66,9 @@ ABANDONED_S: Final = 600.0
 _PATH: Final = re.compile(r"/v2/(?P<name>.+)/(?P<kind>blobs/uploads|blobs|manifests)/(?P<last>[^/]*)")
 _CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
 _SKIPS_LOGIN: Final = re.compile("containerd|buildkit")
-"""These clients log in only after a challenge. Their first HEAD gets one: otherwise a push that HEAD answers looks like
-a pull, and containerd 1.6 hangs if its first challenge is for a manifest that it is sending."""
+"""These clients log in only after a challenge, so their first HEAD gets one. Otherwise a push that ends after its HEAD
+would look like a pull, and containerd 1.6 hangs if its first challenge is for a manifest that it is uploading.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +95,7 @@ _REFUSALS: Final[dict[type[Exception], tuple[int, str]]] = {
     SourceError: (503, "UNAVAILABLE"),
     ClientDisconnect: (400, "BLOB_UPLOAD_INVALID"),
 }
-"""The first match applies."""
+"""The status and OCI error code for each kind of exception. The first match applies."""
 _REFUSED: Final[tuple[type[Exception], ...]] = (PushError, *_REFUSALS)
 
 
@@ -166,7 +167,10 @@ class PushApi:
         return response
 
     async def _check_before_push(self, http: Request) -> None:
-        """A HEAD may be all that arrives of a push. Raises `PushError`, or leaves the answer to the app behind."""
+        """Inspect a HEAD, which is the only request of a push if the manifest already exists.
+
+        Raises `PushError`, or returns so that the wrapped app responds.
+        """
         match, token, registry = _PATH.fullmatch(http.scope["path"]), _token(http), http.query_params.get("ns")
         repository = None
         with suppress(InvalidReferenceError):  # the app reports it
@@ -223,7 +227,10 @@ class PushApi:
         return JSONResponse({"token": ANONYMOUS if only_pulls else password or ANONYMOUS, "expires_in": 3600})
 
     def _target(self, http: Request, path: str, last: str) -> Repository:
-        """The repository that a request changes. An image can be removed after its registry has left the setting."""
+        """Return the repository that a request changes.
+
+        Removing an image is allowed even if its registry is no longer in `push_registries`.
+        """
         registry = http.query_params.get("ns")
         if registry or ("/" in path and (is_registry(first := path.partition("/")[0]) or first in self._registries)):
             named = _repository(path, registry)
@@ -286,7 +293,7 @@ class PushApi:
         return _created(session.repository, "blobs", digest)
 
     async def _append(self, upload: Upload, body: AsyncGenerator[bytes]) -> None:
-        """An upload holds its bytes in memory until it has a large batch, or until `append` ends."""
+        """Write a request body to an upload. With many uploads at once, flush after each chunk to limit memory."""
         has_more = True
 
         async def some_chunks() -> AsyncGenerator[bytes]:

@@ -28,7 +28,7 @@ CANDIDATES_MAX: Final = 100
 
 
 class Balancer:
-    """Reports how full this node is, and asks for moves once it has used `LEVEL_PERCENT` of its space."""
+    """Reports how full this node is, and requests moves once it has used `LEVEL_PERCENT` of its space."""
 
     def __init__(self, reports: Reports, directory: Directory, timing: Timing) -> None:
         self._reports = reports
@@ -39,7 +39,7 @@ class Balancer:
         directory.watch(lambda _: self._changed.set())
 
     def received(self, name: Name) -> None:
-        """A client has pushed an image to this node."""
+        """Record that a client has pushed an image to this node."""
         self._received[name] = None
         self._changed.set()
 
@@ -89,7 +89,7 @@ class Balancer:
         return False
 
     async def _move(self, record: Record) -> bool:
-        """Ask for a move until the replicator has dropped the copy, or a node declines it."""
+        """Request a move, and wait until this node's copy is dropped. Returns False if declined or timed out."""
         me, declined = self._reports.me, len(self._reports.catalog.copies(record).declined)
         self._reports.publish(record.name, "moves", [Report(State.MOVES, me, record)])
         deadline = monotonic() + self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 UPLOADED_S: Final = 3600.0
 """How long a blob waits for a manifest that lists it."""
 UPLOADED_S_MIN: Final = 300.0
-"""The same when the directory is full."""
+"""Replaces `UPLOADED_S` when the directory is full."""
 BLOBS_MAX: Final = 20_000
 """Each blob is a gossip key, and a node has 65,536 keys for these and its store."""
 MOVE_S_MAX: Final = 30.0
@@ -37,7 +37,10 @@ MOVE_S_MAX: Final = 30.0
 
 
 class Blobs:
-    """At most `bytes_max` bytes of blobs and uploads. `changed` is called with an object and whether it is now here."""
+    """Tracks at most `bytes_max` bytes of blobs and uploads.
+
+    `changed` is called with an object's digest, its kind, and whether it is now present.
+    """
 
     def __init__(
         self,
@@ -120,7 +123,7 @@ class Blobs:
 
     @contextmanager
     def moving(self) -> Iterator[None]:
-        """An image is moving to another node, so there will be more space when the context ends."""
+        """Mark that an image is moving to another node, so that uploads which do not fit can wait for the space."""
         self._move = move = asyncio.Event()
         try:
             yield
@@ -160,7 +163,7 @@ class Blobs:
         await self._files.delete(file)
 
     def note_hashed(self, digest: Digest, changed_at: int) -> None:
-        """The file with this ctime is hashed now."""
+        """Record that the blob's file, which has this ctime, was hashed just now."""
         self.hashed[digest] = changed_at, self._clock()
 
     def approve(self, manifests: Iterable[Digest]) -> None:
@@ -184,7 +187,7 @@ class Blobs:
             self._spare.pop(digest, None)
 
     def keep_spare(self, digests: Iterable[Digest], for_s: float) -> None:
-        """Keep these blobs without a pin for so long, unless the node needs their space."""
+        """Keep these blobs without a pin for `for_s` seconds, unless the node needs their space."""
         self._spare |= {digest: self._clock() + for_s for digest in digests if digest in self.sizes}
 
     def is_pinned(self, digest: Digest) -> bool:

@@ -1,16 +1,16 @@
 """The records of pushed images that nodes gossip, and which record wins for a name. Nothing here does I/O.
 
-A *record* says what a name means. The record with the highest version wins, and every node remembers it, also when no
+A *record* maps a name to a digest. The record with the highest version wins, and every node remembers it, even when no
 copy is left: an older image is never served in place of a newer one. A removal or an expiry is a record without a
-digest (a tombstone). No clock decides whether a record is live.
+digest (a *tombstone*). No clock decides whether a record is live.
 
 A version is a hybrid logical clock (Kulkarni et al., 2014): the time of the push in milliseconds, or more than the
-highest version that the node knows for the name. So a push beats every push that its node has heard of, whatever the
-clocks say. Clocks only decide between the two sides of a partition.
+highest version that the node knows for the name. So a push beats every push that its node knows of, whatever the clocks
+say. Clocks only decide between the two sides of a partition.
 
 A node gossips *reports* about itself. Each is one key: `H` and the JSON array `[state, member, reason, record]`. All
 are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.p2p.cluster.keys`. A
-manifest has a second key, with `m`, once all that it lists is there.
+manifest has a second key, with `m`, once all the objects that it lists are there.
 
 Agents of all releases compare whole records, so a record cannot get new fields. Further facts about an image are
 reports with new states, which older agents ignore. A *mark* is such a fact that every node remembers with the image.
@@ -47,9 +47,11 @@ VERSION_STEP: Final = 10
 """How far a push is above the version that it replaces. Changes that apply to one record only, such as its expiry, take
 the versions in between, so that they never beat a push."""
 KEEPS_USED: Final = "keeps-used"
-"""In an `ACCEPTS` report: the member deletes no image by its own clock, as agents of 0.2.0 do."""
+"""A feature in an `ACCEPTS` report: the member never deletes an image by its own clock. Agents of 0.2.0 do."""
 COLLECTS: Final = "collects"
-"""The same: the member votes on referrers, and places copies by `FILLED` and `MOVES`. Agents of 0.3.0 do not."""
+"""A feature in an `ACCEPTS` report: the member votes on referrers, and places copies by `FILLED` and `MOVES`. Agents of
+0.3.0 do not.
+"""
 _NUMBER_MAX: Final = 2**62
 
 
@@ -110,7 +112,7 @@ class Record:
 
 
 class State(Enum):
-    """What a member says about itself."""
+    """The kind of a report. In each description, "it" is the member that sends the report."""
 
     ACCEPTS = "accepts"
     """It keeps copies. It withdraws this when it is drained or shuts down. This report has no record."""
@@ -125,9 +127,9 @@ class State(Enum):
     KNOWS = "knows"
     """It remembers a record that no running node holds. The report names no member, so all nodes share one key."""
     EXPIRES = "expires"
-    """By what it knows, nothing leads to the image any more (`mirror.push.lifetimes`)."""
+    """It votes to remove the image, because no name or container needs it any more (`mirror.push.lifetimes`)."""
     FILLED = "filled"
-    """The reason is its `Usage`, as two numbers. This report has no record."""
+    """It reports its `Usage`, as two numbers in the report's reason. This report has no record."""
     MOVES = "moves"
     """It holds the image, and asks that another node take its place."""
     RETAINS = "retains"
@@ -221,11 +223,11 @@ class Catalog:
         self._horizon = 0.0
 
     def copies(self, record: Record) -> Copies:
-        """Who has a record or an offer."""
+        """Return what the members report about a record or an offer."""
         return self._copies.get(record.name, {}).get(record) or Copies()
 
     def find(self, name: Name) -> Record | None:
-        """The image that a name means; None if it was never pushed, was removed or has expired."""
+        """Return the current record of a name, or None if it was never pushed, was removed or has expired."""
         record = self.winners.get(name)
         return record if record is not None and record.digest is not None else None
 
@@ -268,7 +270,7 @@ class Catalog:
         return [(mark, record) for (mark, _, _), record in self._marks.items()]
 
     def touch(self, name: Name) -> None:
-        """Have a name reviewed although its reports are the same."""
+        """Mark a name for review although its reports have not changed."""
         self._changed[name] = None
 
     def take_changed(self) -> dict[Name, None]:
@@ -298,7 +300,7 @@ class Catalog:
         return replace(record, version=max(int(now * 1000), max(after, known.version if known else 0) + VERSION_STEP))
 
     def add(self, report: Report) -> None:
-        """A member has begun to report this."""
+        """Add a report that has appeared in gossip."""
         record = report.record
         if record is None:
             if report.state is State.ACCEPTS:
@@ -323,7 +325,7 @@ class Catalog:
             self.mark(report.state, record)
 
     def remove(self, report: Report) -> None:
-        """A report that was added is gone. The name keeps its meaning."""
+        """Remove a report that has disappeared from gossip. The name's winning record stays."""
         record = report.record
         if record is None:
             if report.state is State.ACCEPTS:

@@ -66,8 +66,9 @@ class RegistryClient:
             return False
 
     def resolve(self, name: Name) -> Digest:
-        """The digest that a name means."""
-        with self._send("GET", f"/v2/{name.repository}/manifests/{name.reference}") as response:  # errors have a text
+        """Return the digest that a name resolves to."""
+        # GET, because an error response to HEAD has no message
+        with self._send("GET", f"/v2/{name.repository}/manifests/{name.reference}") as response:
             return Digest.parse(response.headers["Docker-Content-Digest"])
 
     def open(self, repository: Repository, kind: Kind, digest: Digest) -> AbstractContextManager[HTTPResponse]:
@@ -118,10 +119,11 @@ class RegistryClient:
     def push_manifest(
         self, name: Name, data: bytes, *, is_partial: bool = False, replaces: str | None = None, is_pinned: bool = False
     ) -> None:
-        """Returns when the push is confirmed. An index that `is_partial` may list manifests that were not pushed.
+        """Push a manifest, and wait until the push is confirmed.
 
-        With `replaces`, the agent answers 412 unless the name means that digest, or nothing if it is "".
-        A digest that `is_pinned` keeps its name when an index lists it.
+        An index that `is_partial` may list manifests that were not pushed. With `replaces`, the agent responds with 412
+        unless the name currently has that digest, or does not exist if it is "". A digest that `is_pinned` keeps its
+        own name when an index lists it.
         """
         query = ["partial=true"] * is_partial + ["pinned=true"] * is_pinned
         query += [f"replaces={replaces}"] * (replaces is not None)

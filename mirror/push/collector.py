@@ -1,7 +1,8 @@
-"""Applies `mirror.push.lifetimes` to the images that are replaced, removed or expired.
+"""Garbage collection for pushed images: applies `mirror.push.lifetimes` to those that are replaced, removed or expired.
 
-A removal is the user's word, so one node ends the referrers with it. Every other end needs two nodes' votes
-(`mirror.push.expiry`). A subject always goes before its referrers, so that a failure never leaves an image unsigned.
+When a user removes an image, one node removes its referrers (signatures and the like) at once. In every other case two
+nodes must vote for the removal (`mirror.push.expiry`). A subject is always removed before its referrers, so that a
+failure never leaves an image unsigned.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class Collector:
-    """This node's part in ending images. `now` returns Unix time."""
+    """This node's part in removing images. `now` returns Unix time."""
 
     def __init__(
         self,
@@ -51,13 +52,13 @@ class Collector:
         self._expiry = expiry
         self._timing = timing
         self._now = now
-        self._ended: dict[Record, float] = {}  # from when this node votes for the end of each
+        self._ended: dict[Record, float] = {}  # the time from which this node votes to remove each
         self._changed = asyncio.Event()
         self._keeping = asyncio.Lock()
         directory.watch(lambda _: self._changed.set())
 
     async def run(self, *, has_met: bool) -> None:
-        """Work until cancelled. `has_met` says whether the node knew other members before its start."""
+        """Work until cancelled. `has_met` is whether the node knew other members before this start."""
         self._expiry.start(self._now(), monotonic(), has_met=has_met)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch_untagged())
@@ -69,7 +70,7 @@ class Collector:
                 ended = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
                 used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in ended}
                 if seen != (seen := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
-                    await self._judge(placement, used)
+                    await self._find_removable(placement, used)
                 await self._vote()
                 await asyncio.sleep(self._timing.members_s)
 
@@ -120,7 +121,7 @@ class Collector:
     # Removing.
 
     async def before_removal(self, repository: Repository, records: list[Record], *, is_forced: bool) -> list[Image]:
-        """The images of these records, for `orphans`. Afterwards their manifests cannot be read."""
+        """Collect the manifests of these records for `orphans`, because they cannot be read after the removal."""
         images = []
         for record in records if any(map(subject_of, self._repositories.records(repository))) else ():
             assert record.digest is not None
@@ -132,7 +133,7 @@ class Collector:
         return images
 
     async def orphans(self, repository: Repository, removed: list[Image]) -> list[Record]:
-        """The referrers of removed images that do not stay. If that is unknown, the votes decide later."""
+        """Return the referrers to remove along with the `removed` images. If that is unknown, votes decide later."""
         manifests = {digest for image in removed for digest in image.manifests}
         records = self._repositories.records(repository) if removed else []
         referrers = [each for each in records if subject_of(each) in manifests]
@@ -151,8 +152,8 @@ class Collector:
 
     # Expiring, and referrers without a subject.
 
-    async def _judge(self, placement: Placement, expired: Mapping[Record, bool]) -> None:
-        """Find the images for whose end this node votes. `expired` says of each whether it may be in use."""
+    async def _find_removable(self, placement: Placement, expired: Mapping[Record, bool]) -> None:
+        """Find the images that this node votes to remove. `expired` maps each expired one to whether it may be used."""
         candidates: dict[Repository, list[Record]] = {}
         for each in placement.catalog.winners.values():
             if each.digest and (each in expired or follows_subject(each)) and placement.votes(self._reports.me, each):

@@ -1,4 +1,4 @@
-"""Changes what a name means, once a second node is ready to store the change. See the package's docstring."""
+"""Commits a push or a removal, once a second node is ready to store it. `mirror.push` describes the steps."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class UnconfirmedError(UnavailableError):
 
 
 class MovedError(Exception):
-    """A push was to replace a certain image, and the name means another one. Nothing was changed."""
+    """A push was meant to replace a certain image, but the name now has another one. Nothing was changed."""
 
 
 class Commits:
@@ -60,7 +60,7 @@ class Commits:
         self._replacing = asyncio.Lock()
 
     async def admit(self) -> None:
-        """Raise `NoSpaceError` if no node could confirm a push, so that the client sends nothing in vain."""
+        """Raise `NoSpaceError` if no node could confirm a push, so that the client does not upload for nothing."""
         await self._reports.joined.wait()
         if self._handover.awaits_members:  # they may join during the upload; if not, the manifest is refused at once
             return
@@ -68,7 +68,7 @@ class Commits:
             raise NoSpaceError(reason)
 
     def last_push_ms(self, name: Name) -> int:
-        """The version of a tag's newest image, by the nodes that pulled it; 0 if they know of none or of a removal."""
+        """Return the version of a tag's newest push according to the tag facts, or 0 if none or if it was removed."""
         answer = self._last_answer(name)
         return answer.at_ms if answer is not None and answer.digest is not None else 0
 
@@ -83,7 +83,7 @@ class Commits:
         """Push an image, whose objects are here and pinned. Returns the nodes that have the record.
 
         A push that `renews` a record changes nothing, and returns no nodes, if the name has another record by then.
-        `replaces` is the digest that the name has to mean until now, or "" for a new name. Raises `MovedError`,
+        `replaces` is the digest that the name must currently have, or "" if it must not exist. Raises `MovedError`,
         `UnconfirmedError`, and what `Directory.save` raises.
         """
         async with self._offering(offer):
@@ -105,9 +105,9 @@ class Commits:
             return await self._confirmation(record, _CHANGED)
 
     async def remove(self, name: Name, only: Digest | None, after: int = 0) -> None:
-        """Remove a name, unless it means another image than `only`. Raises `UnconfirmedError` and `NoSpaceError`.
+        """Remove a name. With `only`, remove it only if it has that digest.
 
-        `after` is as for `record`.
+        `after` is as for `record`. Raises `UnconfirmedError` and `NoSpaceError`.
         """
         offer = Record(name, None, pushed_at=int(self._now()))
         async with self._offering(offer):
@@ -123,7 +123,7 @@ class Commits:
             await self._pause()
 
     async def record(self, offer: Record, objects: Collection[Digest] = (), after: int = 0) -> Record:
-        """Give a name a new meaning without waiting for other nodes. Raises what `Directory.save` raises.
+        """Save a new record for a name without waiting for other nodes. Raises what `Directory.save` raises.
 
         The new version is higher than `after`, and than an earlier removal of the image's digest or its subject.
         """
@@ -134,7 +134,7 @@ class Commits:
         return await self._save(self._reports.catalog.stamp(offer, self._now(), after), objects)
 
     async def end(self, record: Record) -> Record:
-        """The same for a tombstone that beats one record and its renewal, but no later push, even an unknown one."""
+        """Save a tombstone that beats this record and its renewal, but no later push, even one not known here yet."""
         return await self._save(Record(record.name, None, pushed_at=int(self._now()), version=record.version + 2), ())
 
     async def _save(self, record: Record, objects: Collection[Digest]) -> Record:

@@ -1,4 +1,4 @@
-"""Takes the copies that this node should have, and reports why it cannot."""
+"""Copies the pushed images that this node should hold, and gossips the reason if it cannot."""
 
 from __future__ import annotations
 

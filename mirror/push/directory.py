@@ -1,8 +1,8 @@
-"""The records that this node holds. Each pins the blobs of its image.
+"""The records of the pushed images that this node holds on disk. Each record pins the blobs of its image.
 
-An image that loses its tag is not deleted here. It stays in `replaced` for `REPLACED_S`, or until the node needs the
-space, and `mirror.push.collector` may end that time early or give the image a new record. A restart begins the time
-again, so that no wall clock decides it.
+An image that loses its tag is not deleted at once. It stays in `replaced` for `REPLACED_S`, or until the node needs the
+space. `mirror.push.collector` may end that period early or give the image a new record. A restart begins the period
+again, so that it does not depend on the wall clock.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class Directory:
                 stored = Stored(record, sizes, sorted(sizes.keys() & self.blobs.manifests))
                 await self._write_replaced(record)
                 await self.files.change(self.files.write_record, stored, self.files.record(record.name))
-                self._give_way(record)
+                self._supersede(record)
                 try:
                     self.broken[record.name] = record
                     self._sizes_of(sizes)  # one may have gone during the write
@@ -148,12 +148,12 @@ class Directory:
                 await self._write_replaced(winner)
                 await self.files.change(self.files.record(record.name).unlink, True)
                 self.blobs.keep_spare(self.objects(record), 0 if at_once or winner.digest is None else REPLACED_S)
-                self._give_way(winner)
+                self._supersede(winner)
                 self._notify(record.name)
         self._sweep_blobs()
 
     def discard(self, record: Record) -> None:
-        """End the time of a replaced image."""
+        """Delete a replaced image before its period is over."""
         if self.replaced.pop(record, None) is not None:
             if record not in self.removed:
                 self.blobs.in_background(self.files.delete(self.files.replaced(record)))
@@ -163,7 +163,7 @@ class Directory:
             self._sweep_blobs()
 
     def sweep(self) -> None:
-        """Delete the replaced images whose time has passed or that gave way to others, and unused blobs."""
+        """Delete unused blobs, and the replaced images that have expired or lost blobs to free space."""
         for record, until in list(self.replaced.items()):
             if until <= self._clock() or not self._is_complete(self._stored[record]):
                 self.discard(record)
@@ -196,7 +196,7 @@ class Directory:
             with suppress(NoSpaceError):  # the image then stays only until the next start
                 await self.files.change(self.files.write_record, stored, self.files.replaced(stored.record))
 
-    def _give_way(self, winner: Record) -> None:
+    def _supersede(self, winner: Record) -> None:
         untagged = self._untagged_by(winner)
         self._forget(winner.name)
         if untagged:
@@ -232,7 +232,7 @@ class Directory:
             self._notify(record.name)
 
     def _sweep_blobs(self) -> None:
-        """A replaced image keeps the layers that it shared with an image that has just gone."""
+        """Delete unused blobs, but keep those of replaced images, which the image that just went may have shared."""
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())
         self.blobs.sweep()

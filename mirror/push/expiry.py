@@ -1,12 +1,15 @@
-"""Which images are in use, and when nodes agree that an image has ended: never by one node's clock.
+"""Tracks which pushed images are in use, and decides when nodes agree that an image has expired.
 
-- A node *votes* for an expiry when its own clock is past the date and it has seen no use for `UNUSED_S`. Two votes make
-  an ordinary tombstone. A node decides alone only when it has had no other node to ask, and a steady clock, for long.
-- A replaced image that containers use gets a record under its digest, which is due at once. So the same rule ends it.
-- The dates in a record come from the node that got the push. The node that confirms it compares them with its clock.
+- One node's clock is not trusted. A node *votes* for an expiry when its own clock is past the date and it has seen no
+  use for `UNUSED_S`. Two votes create an ordinary tombstone. A node decides alone only after a long time without other
+  nodes and with a steady clock.
+- A replaced image that containers use gets a record under its digest, which is already due. So the same rule removes
+  it.
+- The dates in a record come from the node that received the push. The node that confirms it compares them with its own
+  clock.
 
-Uses are what `mirror.p2p.cluster.images_in_use` gossips. They are matched by digest, because a pod can name an image in
-many ways.
+`mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
+an image in many ways.
 """
 
 from __future__ import annotations
@@ -32,10 +35,10 @@ another node, and the restart of the agent that reports the use."""
 ALONE_S: Final = 86400.0
 """How long a node that has known others has to be alone before its own vote is enough."""
 STEADY_S: Final = 3600.0
-"""The same after its clock has jumped."""
+"""How long a node that is alone waits after a jump of its clock before its own vote is enough."""
 SKEW_S_MIN: Final = 60.0
 SKEW_S_MAX: Final = 86400.0
-"""Two clocks agree within a tenth of the image's lifetime, but within these limits."""
+"""Two clocks agree if they differ by at most a tenth of the image's lifetime, clamped to these limits."""
 
 
 class Expiry:
@@ -57,27 +60,27 @@ class Expiry:
         self._decides_alone_at = monotonic + (ALONE_S if has_met else 0)
 
     def observe(self, now: float, monotonic: float, *, is_alone: bool) -> None:
-        """Time has passed. Call it every few seconds."""
+        """Update the clocks and the images in use. Call this every few seconds."""
         offset, self._offset, self._monotonic = self._offset, now - monotonic, monotonic
         if not is_alone:
             self._decides_alone_at = monotonic + ALONE_S
         elif abs(offset - self._offset) > SKEW_S_MIN:
             self._decides_alone_at = max(self._decides_alone_at, monotonic + STEADY_S)
-        self._hear()
+        self._read_uses()
         self._used_at = {digest: at for digest, at in self._used_at.items() if at + UNUSED_S > monotonic}
 
     def is_in_use(self, digests: Iterable[Digest]) -> bool:
         """Whether a container uses one of these now."""
-        self._hear()
+        self._read_uses()
         return not self._in_use.isdisjoint(digests)
 
     def was_used(self, digests: Collection[Digest], within_s: float = UNUSED_S) -> bool:
-        """Whether a container uses one of these, or did a moment ago."""
+        """Whether a container uses one of these now, or did within the last `within_s`."""
         since = self._monotonic - within_s
         return self.is_in_use(digests) or any(self._used_at.get(each, since) > since for each in digests)
 
     def may_be_used(self, record: Record, digests: Collection[Digest]) -> bool:
-        """Whether an image whose date has passed was used lately, or this node has not watched for long enough."""
+        """Whether an expired image was used recently, or this node has not been running long enough to know."""
         unused_s = min(UNUSED_S, record.expires_at - record.pushed_at)
         return self._monotonic - self._started_at < unused_s or self.was_used(digests, unused_s)
 
@@ -86,7 +89,7 @@ class Expiry:
         is_enough = len(voters) >= CONFIRMED_COPIES or self._monotonic >= self._decides_alone_at
         return is_enough and me in voters[:CONFIRMED_COPIES]
 
-    def _hear(self) -> None:
+    def _read_uses(self) -> None:
         if self._changes == self._node.group_changes:
             return
         self._changes, keys = self._node.group_changes, self._node.keys_in_group(USE_GROUP)

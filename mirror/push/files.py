@@ -80,7 +80,7 @@ class Files:
         self.path = path
         self.threads = threads
         self.problem = ""
-        """Why nothing can be written here. Another `open` may end that."""
+        """Why the directory cannot be written, or "". A later `open` may clear it."""
         self._lock: int | None = None
         self._is_read = False
 
@@ -113,7 +113,7 @@ class Files:
         return await begin_in_thread(self.threads, partial(work, *arguments))
 
     async def change(self, work: Callable[..., T], *arguments: object) -> T:
-        """The same for calls that write. Raises `NoSpaceError`."""
+        """Make file calls that write, in a thread. Raises `NoSpaceError`."""
         if self.problem:
             raise NoSpaceError(self.problem)
         try:
@@ -162,7 +162,7 @@ class Files:
         _seal(document, dict, self.path / "names.new", self.path / "names")
 
     def write_draining(self, is_draining: bool) -> None:
-        """Create or delete the file that says so."""
+        """Create or delete the file `draining`."""
         if is_draining:
             (self.path / "draining").touch()
         else:
@@ -238,7 +238,7 @@ def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
 
 
 def _unverifiable(document: Any) -> object:
-    """The fields of a record that nothing else checks. The file's name checks the name, and the blobs the digests."""
+    """Return the fields of a record that need the checksum. The file's name covers the name, and blobs the digests."""
     return document["record"][4:], list(document["objects"].values())
 
 

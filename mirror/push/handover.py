@@ -1,4 +1,4 @@
-"""Whether this node keeps copies, and how it passes them on when it is drained or shuts down."""
+"""Decides whether this node keeps copies of pushed images, and hands them to other nodes on a drain or shutdown."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Handover:
 
     @property
     def empties(self) -> bool:
-        """Whether this node keeps no copies, and has said so for long enough that no other node counts on it."""
+        """Whether this node has reported for `emptying_s` that it keeps no copies, so no other node relies on it."""
         return monotonic() - self._kept_copies_at >= self._timing.emptying_s
 
     def left_behind(self) -> list[Record]:
@@ -92,7 +92,7 @@ class Handover:
             placement = self._reports.placement()
             is_last_copy = any(each.digest and placement.holders(each) == [me] for each in waiting)
             if placement.is_alone(me) and not (is_last_copy and self._node.members()):
-                break  # nobody can take over: the whole cluster stops, or this node is all of it
+                break  # no node can take over: the whole cluster is stopping, or this is its only node
             await asyncio.sleep(self._timing.poll_s * (1 + len(self._directory.records) / 500))
         placement = self._reports.placement()
         for record in (each for each in waiting if each.digest):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a name means now. `kept` are the platforms that stayed from its earlier image."""
+    """The result of loading an image under a name. `kept` are the platforms that remain from its earlier image."""
 
     name: Name
     digest: Digest
@@ -36,7 +36,7 @@ class Loaded:
 
 
 def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest | None) -> Loaded:
-    """Push the manifests of an image. `earlier` is what the name has meant so far.
+    """Push the manifests of an image. `earlier` is the digest that the name had so far.
 
     Raises `RegistryError`, with the status 412 if another client has moved the tag from `earlier`.
     """
@@ -82,7 +82,7 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
         now = _variants(client, repository, image.root) if image.missing else []  # other archives may have the rest
         return Loaded(name, image.root, platforms(now or image.variants), unattested=lacking_attestations(now))
 
-    # Each image stays available by its own digest. A manifest does as a part of the new index.
+    # Keep both images available by digest. A single manifest already is, as a part of the new index.
     _push(client, Name(repository, image.root), image)
     data, is_partial = client.read(repository, Kind.MANIFEST, earlier), not all(each.is_present for each in old)
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
@@ -101,7 +101,7 @@ def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None
 
 
 def _variants(client: RegistryClient, repository: Repository, root: Digest) -> list[Variant]:
-    """None if the image cannot be read: loading it again is how a lost or damaged image is repaired."""
+    """Return an image's variants, or none if it cannot be read: loading it again repairs a lost or damaged image."""
     try:
         return client.variants(repository, root)
     except RegistryError:

@@ -1,8 +1,8 @@
-"""What a pushed manifest lists. Nothing here does I/O.
+"""A strict parser for pushed manifests, which finds the objects that they list. Nothing here does I/O.
 
-`mirror.core.content.manifest` skips what it cannot read. This reader refuses it instead. containerd uses a blob that it
-already has without asking for it, so a manifest that lists a digest unnoticed could run a protected image. For the same
-reason field names have to be exact and unique: Go's JSON decoder ignores case.
+`mirror.core.content.manifest` skips what it cannot read, but this parser refuses it. containerd uses a blob that it
+already has without requesting it, so a manifest with an overlooked digest could run a protected image. For the same
+reason field names must be exact and unique: Go's JSON decoder ignores case.
 
 Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md.
 """
@@ -63,7 +63,7 @@ class Manifest:
 
     @classmethod
     def parse(cls, data: bytes) -> Manifest:
-        """Raises `InvalidManifestError`."""
+        """Parse and validate a manifest. Raises `InvalidManifestError`."""
         try:
             document = json.loads(check_json_size(data).decode(), object_pairs_hook=_Object)
             media_type = manifest_media_type(data)

@@ -1,4 +1,4 @@
-"""What pushing and removing a name mean, apart from HTTP."""
+"""Pushes and removes image names. This is the logic behind `mirror.push.api`, without HTTP."""
 
 from __future__ import annotations
 
@@ -61,12 +61,13 @@ class Names:
         renews: Record | None = None,
         replaces: str | None = None,
     ) -> tuple[Record, list[str]]:
-        """Make a name mean a manifest, unless the client has left by then. Returns its record and its holders.
+        """Point a name to a manifest, unless the client has left by then. Returns its record and its holders.
 
         A `partial` index may list manifests that were not pushed. A push that `renews` a record never replaces another.
-        A `pinned` digest keeps its name when an index lists it.
-        `replaces` is as for `Commits.commit`. Raises `InvalidManifestError`, `InvalidReferenceError`, `MovedError`,
-        and `SourceError`: `NotFoundError` if the manifest lists something that was not pushed.
+        A `pinned` digest keeps its name when an index lists it. `replaces` is as for `Commits.commit`.
+
+        Raises `InvalidManifestError`, `InvalidReferenceError`, `MovedError` and `SourceError`. The last is a
+        `NotFoundError` if the manifest lists something that was not pushed.
         """
         manifest = Manifest.parse(data)
         digest = name.reference if isinstance(name.reference, Digest) else Digest.of(data)
@@ -142,7 +143,7 @@ class Names:
         while records:
             removed = await collector.before_removal(repository, records, is_forced=digest is not None)
             for record in records:
-                is_named = record.name.reference == name.reference  # other names may mean a new image by now
+                is_named = record.name.reference == name.reference  # the other names may point to a new image by now
                 await self._commits.remove(record.name, None if is_named else record.digest, newest)
             records = await collector.orphans(repository, removed)
         await collector.review_untagged()
@@ -196,9 +197,9 @@ class Names:
             raise NoSpaceError(f"the cluster has {IMAGES_MAX} pushed images, which is the limit; remove some")
 
     async def _absorb(self, pushed: Record, manifest: Manifest) -> None:
-        """End the names that were only a step of this push. Their objects stay and go with the new name.
+        """Remove the names that were only a step of this push. Their objects now belong to the new name.
 
-        Clients push the manifests of an index by digest first, and Helm does so with the chart itself.
+        Clients first push the manifests of an index by digest, and Helm does that with the chart itself.
         """
         assert pushed.digest is not None
         catalog, repository = self._reports.catalog, pushed.name.repository

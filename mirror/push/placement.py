@@ -1,14 +1,14 @@
-"""Which nodes hold a pushed image, and when a push is confirmed. Nothing here does I/O.
+"""Decides which nodes hold a pushed image, and when a push is confirmed. Nothing here does I/O.
 
-Every node computes the same answer from the gossiped reports, and does only its own part. Holders are chosen one at a
+Every node computes the same result from the gossiped reports, and does only its own part. Holders are chosen one at a
 time: a node in a zone without a copy comes first, then a node that already has the image, then a node that is less
-full, then the highest rendezvous hash of node and repository. Fullness counts in coarse steps, so that the images of a
-repository, which share layers, are mostly on the same nodes. A copy moves only to reach a new zone, or because its
-holder asks for that (`mirror.push.balancer`).
+full, then the highest rendezvous hash of node and repository. Fullness is compared in coarse steps, so that the images
+of a repository, which share layers, are mostly on the same nodes. A copy moves only to reach a new zone, or because its
+holder requests that (`mirror.push.balancer`).
 
 A node drops a spare copy only when three others have the image. Two nodes can have different views, but the holder with
-the highest hash is chosen in every view, so they never drop all copies between them. The exception is a
-holder that asks for a move. It does so only while there is no spare copy, so the new holder has heard the request.
+the highest hash is chosen in every view, so together they never drop all copies. The exception is a holder that
+requests a move. It does so only while there is no spare copy, so the new holder has seen the request.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 COPIES: Final = 3
 CONFIRMED_COPIES: Final = 2
 LEVEL_PERCENT: Final = 25
-"""The step in which fullness counts."""
+"""The step, in percent, in which the fullness of nodes is compared."""
 _UNKNOWN: Final = Usage(0, 0)
 
 
@@ -67,7 +67,7 @@ class Placement:
         return [name for name in self.catalog.copies(record).holders if name in self._up]
 
     def keepers(self, record: Record) -> list[str]:
-        """The holders that keep copies. Only these count."""
+        """The holders that accept copies. Only they count towards the wanted number of copies."""
         return [name for name in self.catalog.copies(record).holders if name in self._nodes]
 
     def is_alone(self, me: str) -> bool:
@@ -112,7 +112,7 @@ class Placement:
         return len({self._nodes[name] for name in holders}) >= min(CONFIRMED_COPIES, len(possible))
 
     def is_stale_anywhere(self, name: Name) -> bool:
-        """Whether a member that is up still has a record of the name that has lost."""
+        """Whether a member that is up still holds a superseded record of the name."""
         return any(self.holders(record) for record in self.catalog.losers(name))
 
     def should_take(self, me: str, record: Record) -> bool:
@@ -125,7 +125,7 @@ class Placement:
         return any(name != me and name in self._up for name in offering) and self.should_take(me, offer)
 
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
-        """Whether a member should delete its copy. One that `empties` itself needs only a confirmed set of others."""
+        """Whether a member should delete its copy. With `empties`, it is enough that others have confirmed copies."""
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):
             return True
@@ -147,7 +147,7 @@ class Placement:
         return len(self.keepers(record)) >= self.copies_wanted and self.is_settled(record)
 
     def votes(self, me: str, record: Record) -> bool:
-        """Whether a member has a say in the expiry of an image: its holders do, or all if there are too few."""
+        """Whether a member votes on the expiry of an image. Its holders do, or all members if there are too few."""
         holders = self.holders(record)
         return me in holders or sum(self._has(name, COLLECTS) for name in holders) < CONFIRMED_COPIES
 

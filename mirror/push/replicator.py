@@ -49,7 +49,7 @@ class Replicator:
         self._now = now
         self._copier = Copier(reports, directory, fetcher, timing, now)
         self._pending: dict[Name, None] = {}  # the names to review
-        self._postponed: dict[Name, None] = {}  # the same, at the next sweep
+        self._postponed: dict[Name, None] = {}  # the names to review at the next sweep
 
     async def run(self) -> None:
         """Keep the copies in order, until cancelled."""
@@ -107,7 +107,7 @@ class Replicator:
             self._postponed[name] = None
 
     def _publish(self, name: Name, placement: Placement) -> None:
-        """Tell new members what no `HOLDS` report says: the marks of an image, and that a record has no holder."""
+        """Publish what no `HOLDS` report says, for new members: an image's marks, and a record without a holder."""
         catalog, reports = placement.catalog, []
         if (winner := catalog.winners.get(name)) is not None and not catalog.is_forgotten(winner):
             if placement.is_held_by_0_2(winner):

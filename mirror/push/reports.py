@@ -27,18 +27,18 @@ if TYPE_CHECKING:
 
 
 class Reports:
-    """The reports that `node` hears and sends."""
+    """Reads the reports of all members from `node`, and publishes this node's."""
 
     def __init__(self, node: Node, directory: Directory) -> None:
         self.is_index_full = False
         """Whether gossip has dropped a key of this node, because the node has too many."""
         self.joined = asyncio.Event()
-        """Set when this node has heard the records of the others, or has waited long enough."""
+        """Set when this node has received the other members' records, or has waited long enough."""
         self._node = node
         self._directory = directory
         self._catalog = Catalog()
         self._changes = -1
-        self._heard: dict[bytes, Report | None] = {}
+        self._received: dict[bytes, Report | None] = {}
         self._published: dict[tuple[Name | None, str], set[bytes]] = {}
         directory.watch(self._publish_held)
 
@@ -53,10 +53,10 @@ class Reports:
         if self._changes != self._node.group_changes:
             self._changes = self._node.group_changes
             keys = set(self._node.keys_in_group(PUSH_GROUP))
-            for key in sorted(self._heard.keys() - keys):
+            for key in sorted(self._received.keys() - keys):
                 self._forget(key)
-            for key in sorted(keys.difference(self._heard)):
-                self._hear(key)
+            for key in sorted(keys.difference(self._received)):
+                self._receive(key)
         return self._catalog
 
     def placement(self) -> Placement:
@@ -128,7 +128,7 @@ class Reports:
 
     def _add(self, keys: Iterable[bytes]) -> None:
         for key in sorted(keys):
-            self._change(key, self._node.add, self._hear)
+            self._change(key, self._node.add, self._receive)
             self.is_index_full |= not self._node.holds(key)
 
     def _change(self, key: bytes, in_gossip: Callable[[bytes], object], in_catalog: Callable[[bytes], None]) -> None:
@@ -140,11 +140,11 @@ class Reports:
             if key.startswith(PUSH_GROUP):
                 in_catalog(key)
 
-    def _hear(self, key: bytes) -> None:
-        report = self._heard[key] = Report.parse(key)
+    def _receive(self, key: bytes) -> None:
+        report = self._received[key] = Report.parse(key)
         if report:
             self._catalog.add(report)
 
     def _forget(self, key: bytes) -> None:
-        if report := self._heard.pop(key):
+        if report := self._received.pop(key):
             self._catalog.remove(report)

@@ -1,9 +1,11 @@
-"""Which manifests a pushed repository has.
+"""Determines which manifests belong to a pushed repository.
 
 Clients skip a manifest that HEAD finds, so a repository must not claim those of another one. A repository has the
-manifests that its records name, and all manifests below them. For pulls that have begun, it also has the manifest that
-a tag meant until a moment ago. Each node works this out from the catalog and the manifests, so nothing is gossiped.
-The images that 0.2.0 stored can be pulled by digest from every repository, because it recorded no copy by digest.
+manifests that its records name, and all manifests below them. For pulls in progress, it also has the manifest that a
+tag pointed to until recently. Each node derives this from the catalog and the manifests, so nothing is gossiped.
+
+The images that 0.2.0 stored can be pulled by digest from every repository, because that release kept no record when an
+image was copied by digest.
 
 Blobs belong to no repository. A client that finds one skips its upload, and the manifest that lists it keeps it.
 """
@@ -139,7 +141,7 @@ class Repositories:
         self._directory.blobs.touch(digest)
 
     async def keep_image(self, repository: Repository, root: Digest) -> None:
-        """The same for a manifest and all that it lists. Raises `SourceError`."""
+        """Call `keep_blob` for a manifest and for all objects that it lists. Raises `SourceError`."""
         objects = {root}
         for digest in await self.below(repository, root):
             if self._reports.exists(digest, Kind.MANIFEST):
@@ -153,7 +155,7 @@ class Repositories:
 
 
 def _spellings(repository: Repository) -> list[Repository]:
-    """Version 0.2 recorded a push to `docker.io/busybox` without `library/`."""
+    """Return the names that a repository may be recorded under. 0.2 recorded `docker.io/busybox` without `library/`."""
     short = repository.name.removeprefix("library/")
     is_official = repository.registry == DOCKER_HUB and short != repository.name and "/" not in short
     return [repository, Repository(DOCKER_HUB, short)] if is_official else [repository]

@@ -147,7 +147,7 @@ class PushService:
         return self._directory.reader
 
     def digest_of_tag(self, image: str) -> str | None:
-        """What a pushed tag means on this node: a digest, or "" if it is unknown. None for any other image."""
+        """Return a pushed tag's digest on this node, "" if it is unknown, or None if the image is not a pushed tag."""
         named, tag = parse_image_name(image)
         repository = self.registries.find(named)
         if repository is None or not isinstance(tag, Tag):
@@ -181,7 +181,7 @@ class PushService:
         }
 
     def _view(self, ending: set[Record]) -> list[dict[str, Any]]:
-        """The referrers that are `ending` show the latest time at which their subject goes."""
+        """Describe each image for the API. A referrer in `ending` expires when its subject does, at the latest."""
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()
         return [

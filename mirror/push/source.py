@@ -1,11 +1,11 @@
-"""Pulls of pushed images.
+"""Serves pulls of pushed images.
 
-To the rest of the agent the holders of a pushed image are its registry. So nodes that pull it at the same time share
+The rest of the agent treats the holders of a pushed image as its registry. So nodes that pull it at the same time share
 one transfer, and a node that has pulled it serves it, as with any other image.
 
-A tag means what the catalog says, at once and without a cache. Only objects that a node has in its push directory are
-served under a pushed name. So such a name never leads to a blob of another registry, and a removed image is gone even
-where a runtime still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
+A tag is resolved from the catalog, without a cache. Only objects in some node's push directory are served under a
+pushed name. So such a name never leads to a blob of another registry, and a removed image is gone even if a runtime
+still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class HolderIndex:
 
 
 class PushedImages:
-    """The registry that the cluster is: a `Source` and `Lists` of this node's directory and the other `holders`."""
+    """The cluster as a registry: a `Source` and `Lists` over this node's directory and the other `holders`."""
 
     def __init__(self, registries: Registries, replica: Replica, holders: Source) -> None:
         self.registries = registries
@@ -110,7 +110,7 @@ class PushedImages:
         return await self._copies.open(replace(await self.by_digest(request), gaps=None))  # as one stream
 
     async def by_digest(self, request: Request) -> Request:
-        """The request for the pushed object that is meant, without credentials. Raises `SourceError`."""
+        """Return the request with its tag resolved and its credentials removed. Raises `SourceError`."""
         await self._reports.joined.wait()
         name, digest = self.repositories.recorded_as(Name(request.repository, request.reference)), request.reference
         if isinstance(digest, Tag):
@@ -246,7 +246,8 @@ class ForPeers:
     def past_slots(self, with_slots: ASGIApp, without: ASGIApp) -> ASGIApp:
         """An app that serves this node's pushed blobs `without` upload slots, and all other requests `with_slots`.
 
-        A node that finds all slots taken is sent to other nodes or to the registry. Here the holder is the registry.
+        A node that finds all slots taken normally goes to other nodes or the registry, but a pushed blob has no
+        registry.
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:

@@ -28,7 +28,7 @@ class Timing:
     removal_s: float = 2.0
     """How long a removal waits until all holders have deleted the image."""
     joining_s: float = 5.0
-    """How long a node that has met nobody yet waits before it trusts its own records."""
+    """How long a starting node waits for the records of other members before it trusts its own."""
     restart_s: float = 15.0
     """How long after the last node that keeps copies has gone a push still waits for it to return."""
     orphaned_s: float = 20.0

@@ -67,7 +67,7 @@ def _with(opener: Callable[[IO[bytes]], Any]) -> Callable[[IO[bytes]], Iterator[
 
 
 def _xz(stream: IO[bytes]) -> Iterator[bytes]:
-    """`lzma.open` takes no memory limit, and a header may ask for 4 GB."""
+    """Decompress xz with a memory limit. `lzma.open` has none, and a header may ask for 4 GB."""
     data = stream.read(COPY_BYTES)
     while compression_of(data[:MAGIC_BYTES]) == "xz":
         decompressor = lzma.LZMADecompressor(memlimit=WINDOW_BYTES_MAX)

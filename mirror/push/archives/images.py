@@ -44,7 +44,7 @@ _IMAGE_ID: Final = re.compile(r"(?:sha256:)?([0-9a-f]{64})(?:\.json)?")
 class Blob:
     """A layer or a config, and how to read it.
 
-    `release` frees the temporary space of its first so many bytes; None if it takes no such space.
+    `release(n)` frees the temporary space of its first n bytes. It is None if the blob is not in a temporary copy.
     """
 
     digest: Digest
@@ -58,11 +58,11 @@ class Image:
     """One image or artifact of an archive."""
 
     names: list[str] = field(default_factory=list)
-    """As the archive has them."""
+    """The image's names, exactly as the archive has them."""
     tags: list[str] = field(default_factory=list)
     """Tags without a repository."""
     manifests: dict[Digest, bytes] = field(default_factory=dict)
-    """Those that are complete, in the order in which to push them. The root is last."""
+    """The manifests whose content is complete, in the order in which to push them. The root is last."""
     blobs: dict[Digest, Blob] = field(default_factory=dict)
     variants: list[Variant] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
@@ -169,7 +169,7 @@ class _Reader:
         return images
 
     def _select(self, image: Image, digest: Digest | None) -> bool:
-        """Whether an image is wanted. It keeps only the names by which it is."""
+        """Whether an image is wanted. Unless its digest matches, the names and tags that do not match are dropped."""
         if self._wanted is None or (digest and self._wanted(str(digest))):
             return True
         image.names, image.tags = list(filter(self._wanted, image.names)), list(filter(self._wanted, image.tags))
@@ -254,7 +254,10 @@ class _Reader:
         return [image for image, _ in chosen]
 
     def _make_manifest(self, image: Image, config_path: str, layer_paths: list[str]) -> None:
-        """This format's only checksums are the config's file name, and the config's list of uncompressed layers."""
+        """Build an OCI manifest for an image in Docker's older format, and verify the image.
+
+        That format's only checksums are the config's file name and the config's list of uncompressed layers.
+        """
         config = self._read(config_path)
         blob = self._blob(config_path, Digest.of(config), len(config))
         if (named := _IMAGE_ID.fullmatch(posixpath.basename(config_path))) and named[1] != blob.digest.hex:
@@ -349,7 +352,10 @@ def _listed(entries: list[Any]) -> dict[Digest, Image]:
 
 
 def _with_referrers(listed: list[Image]) -> list[Image]:
-    """The images among all that a layout lists. oras also lists each platform of an index, and each referrer."""
+    """Return the top-level images among a layout's entries, with their referrers attached.
+
+    oras also lists each platform of an index, and each referrer, as an entry of its own.
+    """
     inner = {digest for each in listed for digest in each.manifests if digest != each.root}
     present = {digest for each in listed for digest in each.manifests}
     listed = [each for each in listed if each.names or each.tags or each.subject or each.root not in inner]

@@ -1,4 +1,4 @@
-"""What reading an archive may cost. The limits keep `load` within the memory of the agent's container."""
+"""The limits for reading an image archive. They keep `skvaller load` within the memory of the agent's container."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 COPY_BYTES: Final = 1024 * 1024
 UNPACKED_BYTES_MAX: Final = 1_000_000_000_000
-"""The temporary copy of a piped or compressed archive, unless the caller names less."""
+"""The size of the temporary copy of a piped or compressed archive, unless the caller sets a lower limit."""
 ENTRIES_MAX: Final = 32_768
 """Files, directories and links. Docker's older format has four for each layer."""
 PATH_BYTES_MAX: Final = 1024
@@ -19,9 +19,9 @@ HOLE_BYTES_MAX: Final = 4_000_000_000
 SPARSE_PIECES_MAX: Final = 100_000
 """These two are sums over all sparse files."""
 LINKS_MAX: Final = 8
-"""Links that lead to links."""
+"""The length of a chain of links."""
 WINDOW_BYTES_MAX: Final = 130 * 1024 * 1024
-"""The memory of the xz decompressor, twice what `xz -9` needs. zstd has a like limit of its own."""
+"""The memory of the xz decompressor, twice what `xz -9` needs. zstd has a similar limit of its own."""
 LISTED_MAX: Final = 8192
 """Entries of `index.json` or `manifest.json`."""
 JSON_BYTES_MAX: Final = 64_000_000

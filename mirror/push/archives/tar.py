@@ -1,4 +1,4 @@
-"""The regular files of a tar archive, and links to them. Paths are only looked up in its table of contents."""
+"""Gives random access to the regular files of a tar archive, and follows links to them. Nothing is extracted."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Tar:
         return None if member is None else member.size
 
     def open(self, name: str) -> IO[bytes]:
-        """Open a file that has a size."""
+        """Open a file. It must exist: check with `size` first."""
         member = self._find(name)
         file = self._tar.extractfile(member) if member else None
         assert member is not None
@@ -70,7 +70,7 @@ class Tar:
             self._copy.release(member.offset_data, member.offset_data + min(size, member.size))
 
     def _read_contents(self, headers: _Headers) -> int:
-        """Returns the offset behind the last entry."""
+        """Read the table of contents. Returns the offset after the last entry."""
         entries = Budget(limits.ENTRIES_MAX, "entries (is it from `docker export`, not `docker save`?)")
         holes = Budget(limits.HOLE_BYTES_MAX, "bytes of holes in sparse files")
         pieces = Budget(limits.SPARSE_PIECES_MAX, "pieces of sparse files")
@@ -103,7 +103,7 @@ class Tar:
 
 
 class _Headers:
-    """The archive as `tarfile` sees it while it reads headers, which it holds in memory whatever their size."""
+    """Limits what `tarfile` reads while it parses headers, because it keeps them in memory whatever their size."""
 
     def __init__(self, file: IO[bytes] | TemporaryCopy) -> None:
         self._file = file

@@ -1,7 +1,8 @@
-"""A stream that can be read in any order. The manifest comes last in most archives, so `load` needs that.
+"""Copies a stream to a temporary file, so that `skvaller load` can seek in it: most archives have the manifest last.
 
-The copy grows only as far as it is read, so a file that is no archive is refused before it takes any space. It shrinks
-again as the layers are sent, so that it and the agent's own copy together need little more than the archive's size.
+The copy grows only as far as it is read, so a file that is not an archive is refused before it takes any space. It
+shrinks again as the layers are sent, so that it and the agent's own copy together need little more than the archive's
+size.
 """
 
 from __future__ import annotations
