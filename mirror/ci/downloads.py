@@ -1,12 +1,12 @@
-"""How a job agent downloads blobs, so that every job gets them and jobs cannot starve the nodes' pulls.
+"""Downloads blobs for a job agent, so that every job gets them and jobs cannot starve the nodes' pulls.
 
-A node has few upload slots, and a download holds one until its last byte. A node's own runtime reads fast, and asks for
-three layers at a time. A job may do neither. So a job agent:
+A node has few upload slots, and a download holds one until its last byte. A node's own runtime reads fast and requests
+only three layers at a time, but a job may read slowly and request many. So a job agent:
 
-- downloads every blob whole and at full speed, and its clients read that copy.
-- downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait their turn.
-- passes a blob that it has no space for through from the registry, for each client and at that client's pace. No node
-  follows such a stream. Only if the registry fails does it come from a member, and then it needs a turn.
+- downloads every blob completely and at full speed, and its clients read that copy.
+- downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait.
+- streams a blob that does not fit its cache from the registry, separately for each client and at that client's speed.
+  No node follows such a stream. It comes from a member only if the registry fails, and then `DOWNLOADS_MAX` applies.
 """
 
 from __future__ import annotations
@@ -88,13 +88,13 @@ class Downloads:
     async def open(self, request: Request) -> Content:
         """Open an object, if necessary after a wait. Raises `SourceError`."""
         pauses_s = RETRY_PAUSES_S if request.kind is Kind.BLOB and stays_with_mirror(request) else ()
-        request = replace(request, user_agent="")  # for a runtime's name, `pull` would read ahead past the limit
+        request = replace(request, user_agent="")  # with a runtime's User-Agent, `pull` would read ahead past the limit
         try:
             return await self._open(self._pull, request)
         except UnavailableError as error:
             failure = error
         if isinstance(failure, OverQuotaError) and await self._registries.has_login(request.repository):
-            pauses_s = (0.0, *pauses_s)  # a node may have met the limit, without the account
+            pauses_s = (0.0, *pauses_s)  # another node may have hit the rate limit without the account
         for pause_s in pauses_s:
             await asyncio.sleep(pause_s)
             with suppress(OverQuotaError):
@@ -123,7 +123,10 @@ class Downloads:
         return await self._transfers.join(request) or await self._store.open(request)
 
     async def _start_in_turn(self, source: Source, request: Request) -> Content | None:
-        """Returns the source's closed response, unless another request started the download."""
+        """Wait for a download slot, and start the download.
+
+        Returns the source's response, which is already closed, or None if another request started the download.
+        """
         digest = request.digest
         async with AsyncExitStack() as turn:
             if self._transfers.descriptor(request) is None and not self._is_remote(digest):
@@ -151,7 +154,7 @@ class Downloads:
         return request, content
 
     async def _hold_until_downloaded(self, turn: AsyncExitStack, digest: Digest) -> None:
-        """A download continues without its clients, and so does its turn."""
+        """Keep the slot until the download ends, because it continues even without clients."""
         async with turn:
             for transfer in [each for _, each in self._transfers if each.content.descriptor.digest == digest]:
                 with suppress(UnavailableError):
@@ -159,7 +162,7 @@ class Downloads:
 
 
 class _PassThrough:
-    """The source of one client's own stream."""
+    """Streams an uncached blob to one client: from the registry, or from a peer if the registry is unavailable."""
 
     def __init__(self, registries: Source, peers: Source, turns: Turns) -> None:
         self._registries = registries

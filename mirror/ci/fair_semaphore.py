@@ -1,4 +1,4 @@
-"""A semaphore that is fair between clients: the next turn goes to the waiting client that has the fewest."""
+"""A semaphore that is fair between clients: the next permit, or *turn*, goes to the waiting client with the fewest."""
 
 from __future__ import annotations
 
@@ -65,5 +65,5 @@ class Turns:
 class _Turn:
     users: int = 0
     client: str | None = None
-    """The client that it counts for; None until it starts."""
+    """The client that the turn is charged to, or None until it starts."""
     started: asyncio.Event = field(default_factory=asyncio.Event)

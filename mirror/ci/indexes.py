@@ -1,13 +1,13 @@
-"""Refuses an index at the pull limit if a job could not get its platform's manifest afterwards.
+"""Refuses an image index if the registry's rate limit would keep a job from getting its platform's manifest next.
 
 Buildah, podman and skopeo stay with the host that served the index, and do not say which platform they want. Fetching
-every platform's manifest would count as a pull for each. So before it serves an index, the agent fetches:
+every platform's manifest would count as one pull each. So before it serves an index, the agent fetches:
 
 - the manifests for the platforms of the cluster's nodes, on which the jobs run;
 - any other manifest that it has recently failed to deliver, so that the retry of a cross-platform build works.
 
 If the rate limit prevents that, the job gets an error for the index, and asks the registry with its own login. After
-any other failure the registry would do no better, so one platform is enough.
+any other failure the registry would do no better, so one available platform is enough.
 """
 
 from __future__ import annotations
@@ -33,15 +33,17 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor
 
 CHECK_S_MAX: Final = 3.0
-"""After this, the index is served. A rate limit shows sooner, and a higher value delays jobs during an outage."""
+"""After this time the index is served unchecked. A rate limit shows sooner, and more would delay jobs in an outage."""
 MISSED_S: Final = 3600.0
-"""How long an index needs a manifest that a job could not get. Until then, jobs for other platforms are refused too."""
+"""How long a manifest that a job failed to get is checked with its index. While it fails, all jobs are refused the
+index.
+"""
 MISSED_MAX: Final = 8
 """How many such manifests are checked for one index."""
 
 
 class WholeIndexes:
-    """A `Source` in front of one that serves only manifests whose blobs are available. `platforms` are the nodes'."""
+    """Wraps a source that serves a manifest only if its blobs are available. `platforms` returns those of the nodes."""
 
     def __init__(self, source: Source, platforms: Callable[[], Iterable[str]]) -> None:
         self._source = source

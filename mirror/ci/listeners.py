@@ -35,15 +35,16 @@ if TYPE_CHECKING:
 
 RUNNING_MAX: Final = 192
 RUNNING_PER_CLIENT_MAX: Final = 128
-"""How many blob transfers run on one port, and for one address. As many other requests run beside them, and the rest
-waits. A blob that passes through takes more than 1 MiB of memory for each transfer."""
+"""How many blob transfers run on one port, and for one address. The same limits apply separately to other requests, and
+the rest wait. Each transfer of an uncached blob takes more than 1 MiB of memory.
+"""
 REQUESTS_MAX: Final = 1920
 REQUESTS_PER_CLIENT_MAX: Final = 1024
-"""The hard limits on running and waiting requests. A port has
+"""The hard limits on running plus waiting requests. They are below a port's connection limit,
 `mirror.core.http_server.request_limits.CONNECTIONS_MAX`.
 """
 NEW_PULLS_SHARE: Final = 0.75
-"""From this share of a hard limit on, the mirror port refuses tags. The rest is for the images that it has begun."""
+"""Above this share of a hard limit, the mirror port refuses tags. The rest is reserved for pulls in progress."""
 BLOB_WAIT_S_MAX: Final = 1800.0
 """How long a request may wait for the downloads before its own."""
 

@@ -1,7 +1,7 @@
-"""Which objects a registry has served anonymously, and when. Job agents share this through the gossiped set.
+"""Records which objects a registry has served anonymously, and when. Job agents share these *proofs* through gossip.
 
-An element is `J<day><hash>`: the day in Unix time (4 bytes, big-endian), and a hash of the repository, kind and digest.
-It has a day and not a time, so that all agents write the same element and renew it once a day.
+A key is `J<day><hash>`: the day in Unix time (4 bytes, big-endian), and a hash of the repository, kind and digest. It
+has a day and not a time, so that all agents write the same key and renew it only once a day.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 DAY_S: Final = 86400
 DAYS_MAX: Final = 7
-"""How long a proof covers an outage. Raising it also serves an image for longer that became private before one."""
+"""How long a proof stays valid during an outage. The longer, the longer an image that became private can be served."""
 PROOFS_MAX: Final = 16384
-"""For each agent; the least recently used goes first. Every member keeps each of them in its index."""
+"""The limit per agent. The least recently used is dropped first. Every member keeps all proofs in its index."""
 
 
 class Proofs:
@@ -25,12 +25,12 @@ class Proofs:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._own: dict[bytes, bytes] = {}  # the element by its hash; the least recently used comes first
+        self._own: dict[bytes, bytes] = {}  # keys by hash, least recently used first
 
     def add(self, request: Request, now: float) -> None:
         """Record that the registry has just served this object anonymously."""
         name = _hash(request)
-        self._keep(name, _element(name, int(now // DAY_S)))
+        self._keep(name, _key(name, int(now // DAY_S)))
 
     def age_days(self, request: Request, now: float) -> int | None:
         """The age of the newest proof: 0 for today, None if there is none.
@@ -39,17 +39,17 @@ class Proofs:
         """
         name, today = _hash(request), int(now // DAY_S)
         for age in range(DAYS_MAX + 1):
-            element = _element(name, today - age)
-            if self._node.holds(element) or self._node.holders(element, 1):
-                self._keep(name, element)
+            key = _key(name, today - age)
+            if self._node.holds(key) or self._node.holders(key, 1):
+                self._keep(name, key)
                 return age
         return None
 
-    def _keep(self, name: bytes, element: bytes) -> None:
-        if (before := self._own.pop(name, element)) != element:
+    def _keep(self, name: bytes, key: bytes) -> None:
+        if (before := self._own.pop(name, key)) != key:
             self._node.remove(before)
-        self._own[name] = element
-        self._node.add(element)
+        self._own[name] = key
+        self._node.add(key)
         if len(self._own) > PROOFS_MAX:
             self._node.remove(self._own.pop(next(iter(self._own))))
 
@@ -58,5 +58,5 @@ def _hash(request: Request) -> bytes:
     return blake2b(f"{request.repository} {request.kind.value} {request.digest}".encode(), digest_size=20).digest()
 
 
-def _element(name: bytes, day: int) -> bytes:
+def _key(name: bytes, day: int) -> bytes:
     return b"J" + day.to_bytes(4) + name

@@ -24,7 +24,7 @@ class JobRules:
     policy: Callable[[], Policy]
 
     def allows(self, repository: Repository, reference: Reference) -> bool:
-        """Whether the name is mirrored, and its registry's answer to the agent would be its answer to anyone."""
+        """Whether the name is mirrored, and the agent reaches its registry without the operator's credentials."""
         registry = repository.registry
         if registry not in self.listed or registry in self.pushed:
             return False

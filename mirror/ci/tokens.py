@@ -35,7 +35,11 @@ log = logging.getLogger("mirror.jobs.tokens")
 
 
 class Tokens:
-    """One token for each repository. `fetch` answers a challenge, and is told whether the registry itself sent it."""
+    """Caches one token per repository.
+
+    `fetch` gets a token for a challenge. Its third argument is False if the challenge came after a redirect to another
+    host.
+    """
 
     def __init__(self, fetch: Callable[[Repository, Challenge, bool], Awaitable[str]]) -> None:
         self._fetch = fetch
@@ -81,11 +85,11 @@ class Authenticated:
         self._failed: Recent[bool] = Recent(LOGIN_PAUSE_S)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the registries do."""
+        """Describe an object in the registry, with the agent's token if the object is confirmed as public."""
         return await self._ask(self._upstream.resolve, request)
 
     async def open(self, request: Request) -> Content:
-        """As the registries do."""
+        """Open an object in the registry, with the agent's token if the object is confirmed as public."""
         return await self._ask(self._upstream.open, request)
 
     async def has_login(self, repository: Repository) -> bool:
