@@ -1,6 +1,6 @@
-"""What the gossip node relies on in its transport. A second implementation has to pass this to take its place.
+"""The contract between a gossip node and its transport. Any other implementation must pass these tests.
 
-Two pass it: with aiozmq, which Pythons before 3.14 use, and without it (`gossip.network.zmq_connection`).
+They run with aiozmq, which is used before Python 3.14, and with its replacement `gossip.network.zmq_connection`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 QUIET_S = 0.1
-"""Long enough for what should not come to come."""
+"""How long a test waits to show that a message does not arrive."""
 CLOSE_S = 3.0
 CURRENT, PREVIOUS, FOREIGN = (
     ClusterSecret(word * 32).curve_keys()[0] for word in (b"current", b"previous", b"foreign")
@@ -38,7 +38,9 @@ CURRENT, PREVIOUS, FOREIGN = (
 
 
 class Seam(Protocol):
-    """What the node calls. Frames are lists of bytes, the first of what is published a topic of one letter."""
+    """The methods that a node calls. A message is a list of frames, and a publication starts with a one-letter
+    topic.
+    """
 
     async def start(self, address: str, publish_port: int, router_port: int) -> None: ...
 
@@ -54,7 +56,7 @@ class Seam(Protocol):
 
 
 class End:
-    """One end of the wire: a transport, and all that it told. `answer` says what to reply to a message at once."""
+    """A transport and everything that it reported. `answer` returns the immediate reply to a request, or None."""
 
     def __init__(self, transport_of: Callable[[Handler, Sequence[CurveKeys]], Seam], keys: Sequence[CurveKeys]) -> None:
         self.hellos: list[Frames] = []
@@ -91,7 +93,7 @@ class End:
         await self.transport.start(HOST, *self.ports)
 
     async def listen_to(self, other: End) -> None:
-        """Link, and wait until what the other publishes arrives."""
+        """Subscribe to another end, and wait until its publications arrive."""
         self.transport.link("other", other.publisher)
         await self.hears(other)
 
@@ -116,7 +118,7 @@ class End:
 
 @pytest.fixture(params=["aiozmq", "pyzmq"])
 async def end(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., End]]:
-    """Makes ends by one implementation and closes them; it is an error when their transport failed."""
+    """Create ends with one implementation, close them afterwards, and fail if a transport reported a failure."""
     create = create_zmq_connection if request.param == "pyzmq" else pytest.importorskip("aiozmq").create_zmq_connection
     monkeypatch.setattr("gossip.network.channel.create_zmq_connection", create)
     made: list[End] = []
@@ -132,17 +134,17 @@ async def end(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 
 async def started(end: Callable[..., End], count: int, *keys: CurveKeys) -> list[End]:
-    """So many ends that listen."""
+    """Create and start `count` ends."""
     ends = [end(*keys) for _ in range(count)]
     for one in ends:
         await one.start()
     return ends
 
 
-# What is published.
+# Publications.
 
 
-async def test_what_is_published_reaches_all_who_listen_whole_and_in_order(end: Callable[..., End]) -> None:
+async def test_publications_reach_all_subscribers_complete_and_in_order(end: Callable[..., End]) -> None:
     speaker, *listeners = await started(end, 3)
     for listener in listeners:
         await listener.listen_to(speaker)
@@ -153,7 +155,7 @@ async def test_what_is_published_reaches_all_who_listen_whole_and_in_order(end: 
     assert not speaker.published
 
 
-async def test_who_stopped_listening_hears_nothing_and_is_told_nothing(end: Callable[..., End]) -> None:
+async def test_a_closed_subscription_receives_no_messages_and_no_events(end: Callable[..., End]) -> None:
     speaker, listener, other = await started(end, 3)
     await listener.listen_to(speaker)
     await other.listen_to(speaker)
@@ -166,7 +168,7 @@ async def test_who_stopped_listening_hears_nothing_and_is_told_nothing(end: Call
     assert listener.events == ["+other"]
 
 
-async def test_a_link_of_the_same_name_takes_the_place_of_the_one_before(end: Callable[..., End]) -> None:
+async def test_a_subscription_replaces_an_earlier_one_with_the_same_name(end: Callable[..., End]) -> None:
     former, present, listener = await started(end, 3)
     await listener.listen_to(former)
     await listener.listen_to(present)
@@ -177,7 +179,7 @@ async def test_a_link_of_the_same_name_takes_the_place_of_the_one_before(end: Ca
     assert listener.published == [[b"E", b"present"]]
 
 
-async def test_a_broken_connection_is_told_and_comes_back_by_itself(end: Callable[..., End]) -> None:
+async def test_a_broken_connection_is_reported_and_reconnects(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
     await speaker.transport.close()
@@ -188,7 +190,7 @@ async def test_a_broken_connection_is_told_and_comes_back_by_itself(end: Callabl
     await listener.hears(again)
 
 
-async def test_a_link_to_nobody_is_not_told_as_connected(end: Callable[..., End]) -> None:
+async def test_a_subscription_without_a_handshake_is_not_reported_as_connected(end: Callable[..., End]) -> None:
     [listener] = await started(end, 1)
     with socket.create_server((HOST, 0)) as mute:
         listener.transport.link("mute", Address(HOST, mute.getsockname()[1]))
@@ -197,7 +199,7 @@ async def test_a_link_to_nobody_is_not_told_as_connected(end: Callable[..., End]
         assert not {"+mute", "+nobody"} & set(listener.events), "to be accepted by a port is not to be heard"
 
 
-async def test_a_listener_that_does_not_read_holds_up_nobody(end: Callable[..., End]) -> None:
+async def test_a_subscriber_that_does_not_read_does_not_block_the_others(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
     with socket.create_connection((HOST, speaker.ports[0])) as mute:
@@ -212,10 +214,10 @@ async def test_a_listener_that_does_not_read_holds_up_nobody(end: Callable[..., 
             await until(lambda count=count: len(listener.published) == count)  # type: ignore[misc]
 
 
-# Questions and answers.
+# Requests and replies.
 
 
-async def test_a_question_is_answered_to_the_one_who_asked(end: Callable[..., End]) -> None:
+async def test_a_reply_goes_to_the_sender_of_the_request(end: Callable[..., End]) -> None:
     server, first, second = await started(end, 3)
     server.answer = lambda frames: [b"R", b"answer", *frames[1:]]
     for number in range(20):
@@ -226,7 +228,7 @@ async def test_a_question_is_answered_to_the_one_who_asked(end: Callable[..., En
     assert second.asked == [[b"R", b"answer", b"second %d" % number] for number in range(20)]
 
 
-async def test_an_answer_can_be_answered(end: Callable[..., End]) -> None:
+async def test_a_reply_can_be_replied_to(end: Callable[..., End]) -> None:
     one, other = await started(end, 2)
     one.answer = other.answer = lambda frames: [b"R", b"%d" % (int(frames[1]) + 1)] if int(frames[1]) < 9 else None
     one.transport.send(other.router, [b"R", b"0"])
@@ -252,7 +254,7 @@ async def test_a_frame_above_the_limit_does_not_arrive_and_ends_only_its_connect
     assert server.asked == [[b"R", b"small"]]
 
 
-async def test_an_answer_to_one_who_is_gone_is_lost_and_harms_nobody(end: Callable[..., End]) -> None:
+async def test_a_reply_to_a_disconnected_client_is_dropped_without_harm(end: Callable[..., End]) -> None:
     server, gone, other = await started(end, 3)
     gone.transport.send(server.router, [b"R", b"question"])
     await until(lambda: bool(server.replies))
@@ -281,7 +283,7 @@ async def test_a_node_that_comes_back_at_its_address_is_reached_again(end: Calla
             await asyncio.sleep(0.2)
 
 
-async def test_what_waits_for_nobody_is_bounded_and_told_as_dropped(end: Callable[..., End]) -> None:
+async def test_the_queue_to_an_unreachable_address_is_bounded_and_drops_are_reported(end: Callable[..., End]) -> None:
     [asker] = await started(end, 1)
     nowhere = Address(HOST, 1)
     for _ in range(20):
@@ -290,7 +292,7 @@ async def test_what_waits_for_nobody_is_bounded_and_told_as_dropped(end: Callabl
     assert asker.counts["dropped"] >= 10
 
 
-async def test_requests_to_more_than_there_is_room_for_are_dropped_until_others_have_been_answered(
+async def test_requests_beyond_the_connection_limit_are_dropped_until_a_connection_can_be_replaced(
     end: Callable[..., End], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossip.network.transport.DEALERS_MAX", 3)
@@ -309,10 +311,10 @@ async def test_requests_to_more_than_there_is_room_for_are_dropped_until_others_
     await until(lambda: descriptors() <= before)  # libzmq closes the replaced connection in its own thread
 
 
-# Who is let in.
+# Authentication.
 
 
-async def test_any_of_the_clusters_keys_is_let_in_and_no_other(end: Callable[..., End]) -> None:
+async def test_each_of_the_clusters_keys_is_accepted_and_no_other(end: Callable[..., End]) -> None:
     server = end(CURRENT, PREVIOUS)
     former, foreign, keyless = end(PREVIOUS), end(FOREIGN), end()
     for one in (server, former, foreign, keyless):
@@ -327,7 +329,7 @@ async def test_any_of_the_clusters_keys_is_let_in_and_no_other(end: Callable[...
     assert not foreign.asked + foreign.published + keyless.asked + keyless.published
 
 
-async def test_a_server_that_listens_with_an_older_key_is_shown_that_key(end: Callable[..., End]) -> None:
+async def test_a_client_uses_the_older_key_with_a_server_that_listens_with_it(end: Callable[..., End]) -> None:
     old, new = end(PREVIOUS), end(CURRENT, PREVIOUS)
     for one in (old, new):
         await one.start()
@@ -337,7 +339,7 @@ async def test_a_server_that_listens_with_an_older_key_is_shown_that_key(end: Ca
     assert not old.counts["refused"]
 
 
-# Beginning and end.
+# Starting and closing.
 
 
 async def test_a_port_in_use_is_an_error_and_leaves_nothing_open(end: Callable[..., End]) -> None:
@@ -349,7 +351,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_nothing_open(end: Callable[.
     assert again.ports == ports
 
 
-async def test_what_is_published_last_still_goes_out_and_closing_ends_soon(end: Callable[..., End]) -> None:
+async def test_closing_sends_the_last_publication_and_finishes_soon(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
     speaker.transport.publish([b"M", b"farewell"])
@@ -371,7 +373,7 @@ async def test_nothing_is_left_open_after_closing(end: Callable[..., End]) -> No
         assert descriptors() <= before + 1
 
 
-async def test_links_that_come_and_go_at_once_leave_nothing_behind(end: Callable[..., End]) -> None:
+async def test_subscriptions_that_are_closed_immediately_leak_no_descriptors(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
     before = descriptors()

@@ -1,4 +1,4 @@
-"""The codec's laws: whatever is encoded comes back, and any bytes at all raise only the decode error."""
+"""Properties of the codec: decoding inverts encoding, and arbitrary bytes raise only `DecodeError`."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ messages = st.tuples(
 
 
 @given(messages)
-def test_what_is_encoded_comes_back(sent: tuple[Sender, Message]) -> None:
+def test_decoding_inverts_encoding(sent: tuple[Sender, Message]) -> None:
     assert decode("c", encode("c", *sent)) == sent
 
 

@@ -1,6 +1,6 @@
-"""Whatever a member says, and however often, nothing grows beyond what its limits allow.
+"""A replica's memory stays bounded, whatever messages it receives and however many.
 
-Memory is counted by tracemalloc: what a second, longer round of nonsense leaves behind beside what the first one left.
+tracemalloc measures how much a second, longer round of random messages adds to what the first round allocated.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.no_cover  # tracemalloc would also record each allocation of the tracer, which is slow
 
 FIRST, SECOND = 2_000, 6_000
-"""Messages of the two rounds."""
+"""The number of messages in each round."""
 GROWTH_BYTES_MAX = 256 * 1024
-"""What may be left: sets and tables that grow by doubling. 50 bytes for each message would be more."""
+"""The allowed growth, for sets and tables that grow by doubling. A leak of 50 bytes per message would exceed it."""
 NAMES = [f"member{number}" for number in range(8)]
 EPOCHS = [Epoch(3, 1), Epoch(3, 1), Epoch(3, 1), Epoch(2, 1)]
 
@@ -62,106 +62,106 @@ EPOCHS = [Epoch(3, 1), Epoch(3, 1), Epoch(3, 1), Epoch(2, 1)]
 REFUTATIONS = itertools.count()
 
 
-def member(dice: random.Random) -> Member:
-    """Ever newer, or what is said later would be old news of one who has left."""
-    status, refutation = dice.choice(list(Status)), next(REFUTATIONS) // 4
-    return Member(dice.choice(NAMES), dice.choice(EPOCHS), "192.0.2.1", 1, 2, refutation=refutation, status=status)
+def member(rng: random.Random) -> Member:
+    """Return a random record with a rising incarnation. Otherwise a LEFT record would make all later ones stale."""
+    status, refutation = rng.choice(list(Status)), next(REFUTATIONS) // 4
+    return Member(rng.choice(NAMES), rng.choice(EPOCHS), "192.0.2.1", 1, 2, refutation=refutation, status=status)
 
 
-def claim(dice: random.Random) -> Claim:
-    said = member(dice)
-    return Claim(said, f"accuser{dice.randrange(10**6)}" if said.status is Status.SUSPECT else "")
+def claim(rng: random.Random) -> Claim:
+    said = member(rng)
+    return Claim(said, f"accuser{rng.randrange(10**6)}" if said.status is Status.SUSPECT else "")
 
 
-def delta(dice: random.Random) -> Interval | LiveSet | Snapshot:
-    owner, epoch = dice.choice(NAMES), dice.choice(EPOCHS)
-    after, version = sorted(dice.sample(range(1, 200), 2))
-    adds = tuple((number, b"key%d" % dice.randrange(50)) for number in range(after + 1, min(version, after + 3) + 1))
-    numbers = tuple(sorted(dice.sample(range(1, after + 1), min(after, 3))))
-    kind = dice.randrange(3)
+def delta(rng: random.Random) -> Interval | LiveSet | Snapshot:
+    owner, epoch = rng.choice(NAMES), rng.choice(EPOCHS)
+    after, version = sorted(rng.sample(range(1, 200), 2))
+    adds = tuple((number, b"key%d" % rng.randrange(50)) for number in range(after + 1, min(version, after + 3) + 1))
+    numbers = tuple(sorted(rng.sample(range(1, after + 1), min(after, 3))))
+    kind = rng.randrange(3)
     if kind == 0:
         return Interval(owner, epoch, after, version, adds, numbers)
     return LiveSet(owner, epoch, after, version, adds, numbers) if kind == 1 else Snapshot(owner, epoch, version, adds)
 
 
-def head(dice: random.Random) -> Head:
-    base = dice.randrange(3)
-    return Head(dice.choice(NAMES), dice.choice(EPOCHS), base + dice.randrange(100), 7, base, dice.randbytes(16))
+def head(rng: random.Random) -> Head:
+    base = rng.randrange(3)
+    return Head(rng.choice(NAMES), rng.choice(EPOCHS), base + rng.randrange(100), 7, base, rng.randbytes(16))
 
 
-def part(dice: random.Random) -> Part:
-    keys = tuple(b"key%d" % dice.randrange(50) for _ in range(dice.randrange(3)))
+def part(rng: random.Random) -> Part:
+    keys = tuple(b"key%d" % rng.randrange(50) for _ in range(rng.randrange(3)))
     pieces = tuple(
-        Piece(dice.choice(NAMES), dice.choice(EPOCHS), 200, dice.random() < 0.5, (dice.randrange(1, 100),), (0,))
-        for _ in range(dice.randrange(3))
+        Piece(rng.choice(NAMES), rng.choice(EPOCHS), 200, rng.random() < 0.5, (rng.randrange(1, 100),), (0,))
+        for _ in range(rng.randrange(3))
     )
-    last = dice.random() < 0.2
-    return Part(dice.randrange(1, 4), last, (claim(dice),), (delta(dice),), keys, pieces)
+    last = rng.random() < 0.2
+    return Part(rng.randrange(1, 4), last, (claim(rng),), (delta(rng),), keys, pieces)
 
 
-def ranking(dice: random.Random) -> tuple[str, Epoch, int]:
-    return dice.choice(NAMES), dice.choice([*EPOCHS, BOTTOM]), dice.randrange(200)
+def ranking(rng: random.Random) -> tuple[str, Epoch, int]:
+    return rng.choice(NAMES), rng.choice([*EPOCHS, BOTTOM]), rng.randrange(200)
 
 
-def version(dice: random.Random) -> Version:
-    life = (dice.choice(EPOCHS), dice.randrange(3))
-    return Version(*ranking(dice), life, dice.choice(list(Status)))
+def version(rng: random.Random) -> Version:
+    life = (rng.choice(EPOCHS), rng.randrange(3))
+    return Version(*ranking(rng), life, rng.choice(list(Status)))
 
 
-def heartbeat(dice: random.Random) -> Heartbeat:
-    said = member(dice)
-    return Heartbeat(said, Head(said.name, said.epoch, 100, dice.randrange(3), 1, bytes(16)))
+def heartbeat(rng: random.Random) -> Heartbeat:
+    said = member(rng)
+    return Heartbeat(said, Head(said.name, said.epoch, 100, rng.randrange(3), 1, bytes(16)))
 
 
 KINDS: list[Callable[[random.Random], Message]] = [
     heartbeat,
     part,
-    lambda dice: Members(tuple(claim(dice) for _ in range(3))),
-    lambda dice: Heads((head(dice),)),
-    lambda dice: Deltas(tuple(delta(dice) for _ in range(3))),
-    lambda dice: Join(member(dice)),
-    lambda dice: Ping(member(dice), dice.randrange(100)),
-    lambda dice: PingRequest(member(dice), dice.randrange(100), member(dice)),
-    lambda dice: Ack(member(dice), dice.randrange(100)),
-    lambda dice: Nack(dice.randrange(100)),
-    lambda dice: Compare(member(dice), dice.randbytes(16)),
-    lambda dice: Buckets(tuple(dice.getrandbits(64) for _ in range(BUCKETS))),
+    lambda rng: Members(tuple(claim(rng) for _ in range(3))),
+    lambda rng: Heads((head(rng),)),
+    lambda rng: Deltas(tuple(delta(rng) for _ in range(3))),
+    lambda rng: Join(member(rng)),
+    lambda rng: Ping(member(rng), rng.randrange(100)),
+    lambda rng: PingRequest(member(rng), rng.randrange(100), member(rng)),
+    lambda rng: Ack(member(rng), rng.randrange(100)),
+    lambda rng: Nack(rng.randrange(100)),
+    lambda rng: Compare(member(rng), rng.randbytes(16)),
+    lambda rng: Buckets(tuple(rng.getrandbits(64) for _ in range(BUCKETS))),
     lambda _dice: Busy(),
-    lambda dice: Versions(tuple(dice.sample(range(BUCKETS), 50)), (version(dice),)),
-    lambda dice: Pull((ranking(dice),)),
+    lambda rng: Versions(tuple(rng.sample(range(BUCKETS), 50)), (version(rng),)),
+    lambda rng: Pull((ranking(rng),)),
     lambda _dice: More(),
 ]
 
 
 def growth(step: Callable[[random.Random], None]) -> int:
-    """How many bytes the second round of a step, repeated, leaves allocated."""
-    dice = random.Random(1)
+    """Repeat a step in two rounds, and return the bytes that the second round leaves allocated."""
+    rng = random.Random(1)
     tracemalloc.start()
     try:
         for _ in range(FIRST):
-            step(dice)
+            step(rng)
         gc.collect()
         before = tracemalloc.get_traced_memory()[0]
         for _ in range(SECOND):
-            step(dice)
+            step(rng)
         gc.collect()
         return tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
 
 
-def test_a_member_that_says_anything_at_all_makes_nothing_grow() -> None:
+def test_random_messages_do_not_grow_a_replica() -> None:
     counters = Counters()
     replica = Replica(Config("me"), counter=0, rng=random.Random(1), counters=counters)
     replica.add(b"key1", 0.0)
     replica.start(0.0)
     now = 0.0
 
-    def step(dice: random.Random) -> None:
+    def step(rng: random.Random) -> None:
         nonlocal now
-        now += dice.uniform(0, 0.2)
-        sender = Sender(dice.choice(NAMES), dice.choice(EPOCHS), dice.choice((0, dice.randrange(1, 10**9))))
-        replica.receive(sender, dice.choice(KINDS)(dice), now)
+        now += rng.uniform(0, 0.2)
+        sender = Sender(rng.choice(NAMES), rng.choice(EPOCHS), rng.choice((0, rng.randrange(1, 10**9))))
+        replica.receive(sender, rng.choice(KINDS)(rng), now)
         if replica.deadline <= now:
             replica.tick(now)
 
@@ -174,8 +174,8 @@ def test_a_member_that_says_anything_at_all_makes_nothing_grow() -> None:
     assert counters.downs > 0
 
 
-def test_an_owner_that_only_ever_adds_fills_its_set_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It adds a key at a time, and shows the last ones whole when what is held of it was dropped."""
+def test_an_owner_that_keeps_adding_never_exceeds_the_key_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The owner adds one key at a time, and sends a snapshot whenever the replica has dropped its cell."""
     monkeypatch.setattr(or_set, "KEYS_PER_OWNER_MAX", 100)
     replica, owner = (
         Replica(Config("me"), counter=0, rng=random.Random(1), counters=Counters()),
@@ -213,17 +213,17 @@ def test_sets_that_are_replaced_faster_than_they_are_emptied_do_not_pile_up(monk
     held.check()
 
 
-def test_bytes_that_are_no_message_leave_nothing_behind() -> None:
+def test_undecodable_bytes_leak_no_memory() -> None:
     sender = Sender("ann", EPOCHS[0])
     refused = 0
 
-    def step(dice: random.Random) -> None:
+    def step(rng: random.Random) -> None:
         nonlocal refused
-        frames = encode("test", sender, dice.choice(KINDS)(dice))
-        damaged = dice.randrange(len(frames))
+        frames = encode("test", sender, rng.choice(KINDS)(rng))
+        damaged = rng.randrange(len(frames))
         frame = bytearray(frames[damaged]) or bytearray(1)
-        frame[dice.randrange(len(frame))] ^= dice.randrange(1, 256)
-        frames[damaged] = bytes(frame[: dice.randrange(len(frame) + 1)])
+        frame[rng.randrange(len(frame))] ^= rng.randrange(1, 256)
+        frames[damaged] = bytes(frame[: rng.randrange(len(frame) + 1)])
         with suppress(DecodeError):
             decode("test", frames)
             refused -= 1

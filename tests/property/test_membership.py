@@ -1,4 +1,4 @@
-"""Records in any order, twice, late: what membership promises whatever happens to them."""
+"""Properties of the membership that hold for records in any order, duplicated or late."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ members = st.builds(
 events = st.lists(st.tuples(members, st.booleans(), st.floats(0, 10)), max_size=40)
 refutations = st.one_of(st.integers(0, 3), st.integers(0, REFUTATION_MAX - 1))
 accusations = st.lists(st.tuples(st.integers(-1, 2), refutations, st.sampled_from(Status)), max_size=5)
-"""Of each: how far its epoch is from the present one, its refutation, its status."""
+"""Each accusation is the offset of its epoch from the current one, its refutation and its status."""
 
 
 @settings(deadline=None)
 @given(events)
-def test_who_is_down_is_normal_again_only_by_a_record_that_it_wrote_itself(
+def test_a_down_member_recovers_only_through_a_higher_incarnation(
     history: list[tuple[Member, bool, float]],
 ) -> None:
-    """P5: no resurrection. And a record never falls."""
+    """A record also never moves down in the order."""
     known, now = Membership(Config("me"), Epoch(1, 1)), 0.0
     for member, witnessed, pause_s in history:
         now += pause_s
@@ -75,8 +75,7 @@ def test_the_order_and_number_of_records_do_not_matter(records: list[Member], ra
 
 @settings(deadline=None)
 @given(st.lists(members, max_size=30))
-def test_nobody_who_is_gone_stays_visible_or_known_for_ever(records: list[Member]) -> None:
-    """P6: stubs go."""
+def test_a_down_member_is_eventually_hidden_and_forgotten(records: list[Member]) -> None:
     config = Config("me")
     known = Membership(config, Epoch(1, 1))
     for member in records:
@@ -94,10 +93,10 @@ def test_nobody_who_is_gone_stays_visible_or_known_for_ever(records: list[Member
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(accusations, st.floats(0, 3)), max_size=10))
-def test_whatever_is_said_of_this_node_in_its_present_epoch_is_refuted_and_published(
+def test_every_accusation_of_this_node_is_refuted_and_the_refutation_is_published(
     history: list[tuple[list[tuple[int, int, Status]], float]],
 ) -> None:
-    """P7: whoever hears the answer joins it over every accusation. A higher epoch of its own it exceeds by another."""
+    """The published record outranks every accusation. An accusation with a higher epoch leads to a new epoch."""
     me = Replica(Config("me"), counter=1, rng=random.Random(1), counters=Counters())
     now, told, outputs = 0.0, [], me.start(0.0)
     for batch, pause_s in history:

@@ -1,8 +1,8 @@
-"""Are the laws of the replicated set sharp? Small mistakes, one at a time, must each break a law.
+"""Mutation tests for the OR-set: each small bug must make a test fail.
 
-Every mutant is a copy of a module with one edit. The examples of `tests.unit.gossip.state.test_or_set` and the laws of
-`tests.property.test_or_set` run against it in a process of their own. An edit that no longer fits its source fails as
-such, so a mutant cannot quietly become a copy.
+A mutant is a copy of the module with one edit. `tests.unit.gossip.state.test_or_set` and `tests.property.test_or_set`
+run against it in a separate process. An edit that no longer matches the source fails too, so a mutant cannot silently
+become an exact copy.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from hypothesis import Phase, settings
 settings.register_profile("quick", phases=[Phase.generate], database=None, deadline=None)
 settings.load_profile("quick")
 """
-"""A law that is broken is enough to know; the smallest example of it would take long to find."""
+"""One failure is enough, and shrinking it would take long."""
 
 
 class Mutant(NamedTuple):
-    """What is wrong with it, and the edit."""
+    """A description of the bug, and the edit that introduces it."""
 
     fault: str
     before: str
@@ -113,7 +113,7 @@ MUTANTS = (
 
 
 def survivor(mutant: Mutant, where: Path) -> str | None:
-    """Run the laws against a mutant; what is to be said if it lives."""
+    """Run the tests against a mutant. Return a message if it survives."""
     source = (ROOT / "gossip" / "state" / "or_set.py").read_text()
     if source.count(mutant.before) != 1:
         return f"the edit does not fit: {mutant.fault}"
@@ -136,6 +136,6 @@ def test_every_mutant_breaks_a_law(mutant: Mutant, tmp_path: Path) -> None:
 
 
 def test_the_original_breaks_no_law(tmp_path: Path) -> None:
-    """The counterpart: it is the edit that breaks the law."""
+    """The control, which shows that the edits cause the failures."""
     said = survivor(Mutant("nothing", "class ORSet:", "class ORSet:"), tmp_path / "original")
     assert said == "lives (pytest said 0): nothing"

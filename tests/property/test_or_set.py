@@ -1,4 +1,4 @@
-"""The replicated set against its laws and against the textbook's OR-set, on random histories."""
+"""The OR-set satisfies the CRDT laws and agrees with the textbook OR-set, on random histories."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEYS = [b"key%d" % number for number in range(8)]
 owners = st.sampled_from(OWNERS)
 replicas = st.sampled_from(REPLICAS)
 keys = st.sampled_from(KEYS)
-# What begins a history anew must be rare, or none becomes long enough to be interesting.
+# Restarts and forgetting must be rare, or no history gets long enough to be interesting.
 rarely = st.integers(0, 5).map(lambda number: number == 5)
 
 
@@ -41,10 +41,10 @@ class Point(NamedTuple):
 
 
 class Histories(RuleBasedStateMachine):
-    """Owners write, replicas hear of it in any order, twice, late, through each other, or not at all.
+    """Owners write, and replicas receive the deltas reordered, duplicated, late, relayed or not at all.
 
-    After every step each replica holds exactly a former state of each owner (P1), and what the textbook's set holds
-    that was given the same states (P2).
+    After every step, each replica holds an earlier state of each owner. It also holds the same keys as a textbook
+    OR-set that merged the same states.
     """
 
     def __init__(self) -> None:
@@ -106,7 +106,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(owner=owners, missed=st.integers(1, 5))
     def publish(self, owner: str, missed: int) -> None:
-        """Tell those who missed so many operations."""
+        """Send the delta for replicas that are `missed` operations behind."""
         epoch, version = self.writers[owner].at(owner)
         delta = self.writers[owner].diff(owner, epoch, max(version - missed, 0))
         if delta is not None:
@@ -115,14 +115,14 @@ class Histories(RuleBasedStateMachine):
     @precondition(lambda self: self.flying)
     @rule(reader=replicas, data=st.data())
     def deliver(self, reader: str, data: st.DataObject) -> None:
-        # Late, but mostly not very late: what is old is stale everywhere and tests nothing.
+        # Deliver one of the recent deltas. Old ones are stale everywhere and would test nothing.
         late = data.draw(st.integers(0, min(len(self.flying), 6) - 1))
         self.apply(reader, self.flying[-1 - late])
 
-    @rule(reader=replicas, teller=st.none() | replicas, owner=owners, late=st.booleans())
-    def ask(self, reader: str, teller: str | None, owner: str, late: bool) -> None:
-        """A replica asks the owner, or another replica, for what it misses."""
-        source = self.writers[owner] if teller is None else self.readers[teller]
+    @rule(reader=replicas, relay=st.none() | replicas, owner=owners, late=st.booleans())
+    def ask(self, reader: str, relay: str | None, owner: str, late: bool) -> None:
+        """A replica pulls what it lacks from the owner or from another replica."""
+        source = self.writers[owner] if relay is None else self.readers[relay]
         delta = source.diff(owner, *self.readers[reader].at(owner))
         if delta is None:
             return
@@ -169,7 +169,7 @@ class Histories(RuleBasedStateMachine):
                 assert sorted(key for _, key in held) == value
 
     def teardown(self) -> None:
-        """P3: one pass of comparison with the owners, and all are equal to them."""
+        """Check that one anti-entropy pass with the owners makes all replicas converge."""
         for reader in self.readers.values():
             for owner, writer in self.writers.items():
                 delta = writer.diff(owner, *reader.at(owner))
@@ -185,7 +185,7 @@ TestHistories.settings = settings(
 
 
 class ShortLog(Histories):
-    """The same with owners that log two operations, so that live-set deltas come from them too."""
+    """Runs the histories with a log of two operations, so that owners send `LiveSet` deltas too."""
 
     @initialize()
     def begin(self) -> None:
@@ -209,7 +209,6 @@ operations = st.lists(st.tuples(st.booleans(), keys), min_size=1, max_size=20)
 def test_a_delta_applies_at_every_version_of_its_interval(
     history: list[tuple[bool, bytes]], data: st.DataObject
 ) -> None:
-    """P4."""
     writer = ORSet("ann", Epoch(1, 1), no_group)
     for number, (adding, key) in enumerate(history):
         (writer.add if adding or number == 0 else writer.remove)(key)
@@ -234,7 +233,7 @@ def test_a_delta_applies_at_every_version_of_its_interval(
 def test_the_order_and_number_of_deliveries_do_not_matter(
     history: list[tuple[str, bool, bytes, bool]], random: Random
 ) -> None:
-    """P2: join is commutative, associative and idempotent: snapshots in any order, some twice, end in one state."""
+    """The join is commutative, associative and idempotent: shuffled and duplicated snapshots give one state."""
     writers = {owner: ORSet(owner, Epoch(1, 1), no_group) for owner in OWNERS}
     states: list[Delta] = []
     for owner, adding, key, renewed in history:

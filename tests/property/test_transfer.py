@@ -1,4 +1,4 @@
-"""What is sent in parts arrives as it was, part by part small, whatever the sets are."""
+"""A state transfer delivers any sets unchanged, in parts of bounded size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EPOCH = Epoch(1, 1)
 
 
 def holding(sizes: list[int], overlap: int) -> ORSet:
-    """A replica that holds sets of these sizes; neighbours in the list have most of their keys in common."""
+    """Return a replica with sets of these sizes. Consecutive sets have most of their keys in common."""
     held = ORSet("me", Epoch(1, 1), lambda _key: None)
     for number, (owner, size) in enumerate(zip(OWNERS, sizes, strict=True)):
         keys = [b"key%d" % (number * overlap + index) for index in range(size)]
@@ -50,8 +50,8 @@ def test_sets_of_any_size_arrive_in_small_parts(sizes: list[int], overlap: int) 
     assert sum(len(part.keys) for part in parts) == len(source.index), "each key is sent once"
 
 
-def test_what_changes_while_a_set_is_sent_is_not_in_it() -> None:
-    """Its keys go meanwhile, and others come in their place."""
+def test_changes_during_a_transfer_do_not_affect_its_snapshot() -> None:
+    """All keys of the set are replaced during the transfer."""
     source, target = holding([3 * PART_WORK_MAX, 0, 0], 0), ORSet("you", Epoch(1, 1), lambda _key: None)
     there, elements = source.at("ann"), source.elements("ann")
     outgoing = Outgoing(source, (), [("ann", BOTTOM, 0)])
@@ -74,7 +74,7 @@ def test_what_changes_while_a_set_is_sent_is_not_in_it() -> None:
 
 @settings(deadline=None, max_examples=50)
 @given(sizes, st.data())
-def test_an_answer_that_loses_a_part_is_given_up_and_leaves_nothing(sizes: list[int], data: st.DataObject) -> None:
+def test_a_transfer_that_loses_a_part_is_abandoned_without_a_leak(sizes: list[int], data: st.DataObject) -> None:
     parts = parts_of(holding([size + PART_WORK_MAX for size in sizes], 10))
     lost = data.draw(st.integers(0, len(parts) - 2))
     target = ORSet("you", Epoch(1, 1), lambda _key: None)
@@ -94,7 +94,7 @@ def test_an_answer_that_loses_a_part_is_given_up_and_leaves_nothing(sizes: list[
     assert target.index.pairs == 0
 
 
-def test_an_answer_that_is_dropped_frees_at_once_what_it_was_still_to_tell_of() -> None:
+def test_a_dropped_transfer_unpins_its_keys_immediately() -> None:
     source = holding([3 * PART_WORK_MAX, 0, 0], 0)
     gc.disable()
     try:

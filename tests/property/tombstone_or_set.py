@@ -1,4 +1,4 @@
-"""The OR-set of the textbook: unique tags, and a tombstone for each removed one. Correct, and it only grows.
+"""The textbook OR-set, with unique tags and a tombstone for each removal. It is the oracle for the tests.
 
 Source: Shapiro et al., "A comprehensive study of convergent and commutative replicated data types", section 3.3.5.
 """

@@ -1,8 +1,7 @@
-"""Play random scenarios, many or one: `python -m tests.simulation --seeds 1000`, `--first 42 --seeds 1`.
+"""Runs random scenarios: `python -m tests.simulation --seeds 1000`, or one with `--first 42 --seeds 1`.
 
-A scenario that breaks a law is told with the command that repeats it, and made smaller: steps are left out as long as
-what is left breaks a law too. The last line counts them. Arguments without `--seeds` go to pytest, so that
-`tox -e simulation` takes both.
+A failing scenario is shrunk by removing steps, and is printed with the command that repeats it. The last line counts
+the failures. Without `--seeds` the arguments go to pytest, so that `tox -e simulation` accepts both forms.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ PROGRESS_S: Final = 20.0
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The exit status: 1 when a law was broken."""
+    """Return the exit status, which is 1 if a scenario failed."""
     if not any(argument.startswith("--seeds") for argument in arguments):
         return pytest.main(list(arguments))
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
@@ -35,7 +34,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: 0)")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="how many to play at the same time")
     options = parser.parse_args(arguments)
-    # Not before it is clear that pytest does not run: it wants to see the modules of its plugins first.
+    # Imported only now, because pytest must be the first to import its plugins' modules.
     from tests.simulation.play import play  # noqa: PLC0415
     from tests.simulation.released import unpack  # noqa: PLC0415
 

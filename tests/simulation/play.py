@@ -1,4 +1,4 @@
-"""One random scenario from its seed to a verdict; one that breaks a law is made smaller."""
+"""Runs the random scenario of one seed, and shrinks it if it violates an invariant."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
 
     from tests.simulation.scenario import Scenario
 
-TOLD_MAX: Final = 5
-"""So many of the things that are wrong are told."""
+PRINTED_MAX: Final = 5
+"""The most violations printed for one scenario."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A scenario that broke a law: a small one that does it too, and what was wrong in the end."""
+    """A shrunk scenario that violates an invariant, and the violations."""
 
     scenario: Scenario
     wrong: list[str]
 
     def __str__(self) -> str:
         seed = self.scenario.seed
-        more = [f"... and {len(self.wrong) - TOLD_MAX} more"] if len(self.wrong) > TOLD_MAX else []
+        more = [f"... and {len(self.wrong) - PRINTED_MAX} more"] if len(self.wrong) > PRINTED_MAX else []
         return "\n".join(
             [
                 f"seed {seed} breaks a law; repeat it with: python -m tests.simulation --first {seed} --seeds 1",
-                *self.wrong[:TOLD_MAX],
+                *self.wrong[:PRINTED_MAX],
                 *more,
                 f"The same happens with {self.scenario}\n",
             ]
@@ -42,14 +42,14 @@ class Failure:
 
 
 def play(seed: int, released: Path) -> Failure | None:
-    """Play the scenario of a seed; `released` is where the released package was unpacked."""
+    """Run the scenario of a seed. `released` is the directory with the unpacked earlier release."""
     scenario = draw(seed)
     wrong = _broken(scenario, released)
     return _shrink(scenario, wrong, released) if wrong else None
 
 
 def _shrink(scenario: Scenario, wrong: list[str], released: Path) -> Failure:
-    """Leave out members, and steps, many at first and then one by one, as long as the same law is still broken."""
+    """Remove steps, first in blocks and then singly, and then members, while the same invariant still fails."""
     failure = Failure(scenario, wrong)
 
     def try_with(**less: Any) -> bool:
@@ -73,14 +73,14 @@ def _shrink(scenario: Scenario, wrong: list[str], released: Path) -> Failure:
 
 
 def _law(wrong: str) -> str:
-    """What is wrong, without names and numbers."""
+    """Return the kind of a violation, which is its text without names and numbers."""
     return re.sub(r"\w*\d+", "", wrong)
 
 
 def _broken(scenario: Scenario, released: Path) -> list[str]:
     try:
         return Stage(scenario, _load(released)).play()
-    except Exception:  # noqa: BLE001 - that nothing is raised is a law too
+    except Exception:  # noqa: BLE001 - an exception is a violation too
         return [traceback.format_exc()]
 
 

@@ -1,7 +1,7 @@
-"""The released version's replica in a simulation of today's: a cluster runs both during an update.
+"""Runs replicas of an earlier release in the current simulation, like a cluster during a rolling upgrade.
 
-Its package comes from the history of this clone and is imported beside today's. The two share no types: what one says
-to the other goes through the bytes of both codecs, as between processes.
+The earlier package is extracted from git and imported next to the current one. The two share no types, so every message
+passes through both codecs, as it does between processes.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ MODULES: Final = ("codec", "config", "counters", "replica")
 
 
 def unpack(directory: Path) -> None:
-    """Put the released package into an empty directory. Raises `FetchError` when this clone has not its history."""
+    """Extract the earlier package into an empty directory. Raises `FetchError` if this clone lacks the commit."""
     archive = directory / "gossip.tar"
     run("git", "archive", f"--output={archive}", COMMIT, "gossip", directory=ROOT)
     shutil.unpack_archive(archive, directory)
 
 
 class Released:
-    """The modules of the released package that was unpacked into a directory."""
+    """The modules of the earlier package, imported from the directory that it was unpacked into."""
 
     def __init__(self, directory: Path) -> None:
         todays = _take_modules()
@@ -54,13 +54,13 @@ class Released:
 
 
 def _take_modules() -> dict[str, ModuleType]:
-    """Let Python forget the package; returns its modules."""
+    """Remove the package's modules from `sys.modules`, and return them."""
     names = [name for name in sys.modules if name.partition(".")[0] == "gossip"]
     return {name: sys.modules.pop(name) for name in names}
 
 
 class ReleasedReplica:
-    """A replica of the released version with the methods of today's that a simulation calls."""
+    """Adapts a replica of the earlier release to the methods that the current simulation calls."""
 
     def __init__(self, released: Released, config: Config, counter: int, rng: random.Random) -> None:
         self.config = config
@@ -75,7 +75,7 @@ class ReleasedReplica:
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") or "_replica" not in self.__dict__:
-            raise AttributeError(name)  # while it is copied
+            raise AttributeError(name)  # during a deep copy
         return getattr(self._replica, name)
 
     def join(self) -> tuple[Sender, Message]:
@@ -133,7 +133,7 @@ class ReleasedReplica:
 
 
 class _ReleasedSet:
-    """Its OR-set, with today's epochs."""
+    """Adapts the earlier release's OR-set to the current `Epoch` type."""
 
     def __init__(self, held: Any) -> None:
         self._held = held

@@ -1,7 +1,7 @@
-"""Random scenarios: what a seed makes of a cluster and its misfortunes.
+"""Generates a random cluster and a sequence of faults from a seed.
 
-Each seed draws a few kinds of trouble and mixes only those ("swarm testing": Groce et al., ISSTA 2012): what hides
-behind one kind is found when that is not among them. A scenario is data, so that one that fails can be made smaller.
+Each seed uses only a few kinds of fault ("swarm testing": Groce et al., ISSTA 2012), which exposes bugs that another
+kind would mask. A scenario is plain data, so a failing one can be shrunk.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 LATENCY_S: Final = (0.0002, 0.1)
-"""One way: from two machines in one rack to two continents."""
+"""The range of one-way latency, from one rack to two continents."""
 JITTER: Final = 0.5
 SIZES: Final = ((2, 15), (3, 35), (4, 25), (5, 13), (6, 5), (8, 3), (10, 2), (12, 1), (20, 0.3))
-"""How many members, and how often: three find nearly every mistake, and cost a hundredth of thirty."""
+"""Cluster sizes and their weights. Three members find nearly every bug, at a hundredth of the cost of thirty."""
 CALM_S: Final = 15.0
-"""Between the steps of a calm scenario: each is over before the next."""
+"""The time between the steps of a calm scenario, in which each fault is resolved before the next."""
 HOUR_S: Final = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What happens at a time: a method of `tests.simulation.stage.Stage`, and its arguments."""
+    """An action at a simulated time: a method of `tests.simulation.stage.Stage`, and its arguments."""
 
     at_s: float
     what: str
@@ -40,8 +40,11 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A cluster and what happens to it. `keys` are how many each member has at first; `released` are those that run the
-    released version then; `members_max` is the limit of the members on record, if it is not the product's."""
+    """A cluster and its faults.
+
+    `keys` has each member's initial number of keys, and `released` the members that start on the earlier release.
+    `members_max` overrides the limit of the member list.
+    """
 
     seed: int
     latency_s: float
@@ -59,45 +62,45 @@ class Scenario:
 
 
 def draw(seed: int) -> Scenario:
-    """The scenario of a seed."""
+    """Return the scenario of a seed."""
     return _Draw(seed).scenario()
 
 
 class _Draw:
-    """A scenario in the making."""
+    """Builds one random scenario."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
-        self._dice = dice = random.Random(f"{seed} scenario")
-        size = dice.choices(*zip(*SIZES, strict=True))[0]
+        self._rng = rng = random.Random(f"{seed} scenario")
+        size = rng.choices(*zip(*SIZES, strict=True))[0]
         self._names = [f"n{number}" for number in range(size)]
-        self._latency_s = _spread(dice, *LATENCY_S)
-        self._keys = {name: int(_spread(dice, 1, 30)) for name in self._names}
+        self._latency_s = _log_uniform(rng, *LATENCY_S)
+        self._keys = {name: int(_log_uniform(rng, 1, 30)) for name in self._names}
         self._steps: list[Step] = []
         self._now = 0.0
-        self._calm = dice.random() < 0.04
-        self._mixed = dice.random() < 0.08
-        self._spot = dice.random() < 0.02
+        self._calm = rng.random() < 0.04
+        self._mixed = rng.random() < 0.08
+        self._spot = rng.random() < 0.02
         self._fresh = size
 
     def scenario(self) -> Scenario:
-        dice = self._dice
-        released = frozenset(name for name in self._names if dice.random() < 0.5) if self._mixed else frozenset()
-        if dice.random() < 0.04 and not self._mixed:
-            self._keys[dice.choice(self._names)] = int(_spread(dice, 500, 10_000))
-        if dice.random() < 0.2:
-            self._step("busy", dice.choice(self._names), _spread(dice, 0.005, 0.2))
+        rng = self._rng
+        released = frozenset(name for name in self._names if rng.random() < 0.5) if self._mixed else frozenset()
+        if rng.random() < 0.04 and not self._mixed:
+            self._keys[rng.choice(self._names)] = int(_log_uniform(rng, 500, 10_000))
+        if rng.random() < 0.2:
+            self._step("busy", rng.choice(self._names), _log_uniform(rng, 0.005, 0.2))
         members_max = None
         if self._spot:
             members_max = 2 * len(self._names) + 6
             self._spot_market(members_max)
         else:
             possible = [kind for kind in KINDS if not (self._mixed and kind in BEYOND_RELEASED)]
-            kinds = [kind for kind in possible if dice.random() < 0.25] or [dice.choice(possible)]
-            self._wait(_spread(dice, 0.1, 10))
-            for _ in range(dice.randint(1, 3) if self._calm else dice.randint(2, 8)):
-                dice.choice(kinds)(self)
-                self._wait(CALM_S if self._calm else dice.expovariate(1))
+            kinds = [kind for kind in possible if rng.random() < 0.25] or [rng.choice(possible)]
+            self._wait(_log_uniform(rng, 0.1, 10))
+            for _ in range(rng.randint(1, 3) if self._calm else rng.randint(2, 8)):
+                rng.choice(kinds)(self)
+                self._wait(CALM_S if self._calm else rng.expovariate(1))
         steps = tuple(sorted(self._steps, key=lambda step: step.at_s))
         return Scenario(self._seed, self._latency_s, self._keys, released, members_max, steps)
 
@@ -108,95 +111,99 @@ class _Draw:
         self._steps.append(Step(round(self._now + later_s, 3), what, arguments, options))
 
     def _one(self) -> str:
-        return self._dice.choice(self._names)
+        return self._rng.choice(self._names)
 
     def _some(self) -> tuple[str, ...]:
-        return tuple(self._dice.sample(self._names, self._dice.randint(1, max(1, len(self._names) // 2))))
+        return tuple(self._rng.sample(self._names, self._rng.randint(1, max(1, len(self._names) // 2))))
 
-    # Kinds of trouble.
+    # Kinds of fault.
 
     def change(self) -> None:
-        """Content comes and goes."""
+        """A member adds and removes keys."""
         self._step(
-            "change", self._one(), self._dice.randrange(100), int(_spread(self._dice, 1, 300)), self._dice.randrange(20)
+            "change",
+            self._one(),
+            self._rng.randrange(100),
+            int(_log_uniform(self._rng, 1, 300)),
+            self._rng.randrange(20),
         )
 
     def crash(self) -> None:
-        """A process or a machine ends without a word, and mostly returns."""
-        for name in self._some() if self._dice.random() < 0.3 else (self._one(),):
-            self._step("crash", name, silently=self._dice.random() < 0.5, lose_epoch=self._dice.random() < 0.2)
-            if self._dice.random() < 0.7:
-                self._step("start", name, later_s=_spread(self._dice, 0.05, 15))
+        """A process crashes or a machine loses power, and usually restarts."""
+        for name in self._some() if self._rng.random() < 0.3 else (self._one(),):
+            self._step("crash", name, silently=self._rng.random() < 0.5, lose_epoch=self._rng.random() < 0.2)
+            if self._rng.random() < 0.7:
+                self._step("start", name, later_s=_log_uniform(self._rng, 0.05, 15))
 
     def update(self) -> None:
-        """A rolling update: each restarts in good order, with other content than before."""
-        version = self._dice.choice(("released", "today")) if self._mixed else "today"
+        """A rolling update: members leave and restart with changed keys."""
+        version = self._rng.choice(("released", "today")) if self._mixed else "today"
         for name in self._some():
             self._step("leave", name)
-            self._wait(_spread(self._dice, 0.1, 2))
-            self._step("start", name, changed=self._dice.randrange(4), version=version)
-            self._wait(_spread(self._dice, 0.1, 2))
+            self._wait(_log_uniform(self._rng, 0.1, 2))
+            self._step("start", name, changed=self._rng.randrange(4), version=version)
+            self._wait(_log_uniform(self._rng, 0.1, 2))
 
     def stall(self) -> None:
-        """A process stands still."""
+        """Processes pause."""
         for name in self._some():
-            self._step("stall", name, _spread(self._dice, 0.1, 20))
+            self._step("stall", name, _log_uniform(self._rng, 0.1, 20))
 
     def partition(self) -> None:
-        """The network falls apart for a while."""
+        """The network is partitioned for a while."""
         self._step("part", self._some())
-        self._step("join", later_s=_spread(self._dice, 0.2, 40))
+        self._step("join", later_s=_log_uniform(self._rng, 0.2, 40))
 
     def firewall(self) -> None:
-        """Some ports of a member cannot be reached, by all or by some, for a while."""
-        ports = self._dice.choice((("publish",), ("router",), ("publish", "router")))
-        clients = None if self._dice.random() < 0.6 else self._some()
+        """A firewall blocks some ports of a member for a while, for all clients or for some."""
+        ports = self._rng.choice((("publish",), ("router",), ("publish", "router")))
+        clients = None if self._rng.random() < 0.6 else self._some()
         self._step("close", self._one(), ports, clients)
-        self._step("open", later_s=_spread(self._dice, 0.5, 20))
+        self._step("open", later_s=_log_uniform(self._rng, 0.5, 20))
 
     def shut(self) -> None:
-        """A member can connect to others, and none of them to it, for good."""
+        """A member permanently accepts no connections, but can still open them."""
         self._step("shut", self._one())
 
     def loss(self) -> None:
-        """Messages are lost and doubled for a while."""
-        self._step("lose", self._dice.uniform(0, 0.3), self._dice.uniform(0, 0.1))
-        self._step("lose", 0.0, 0.0, later_s=_spread(self._dice, 0.5, 10))
+        """Messages are lost and duplicated for a while."""
+        self._step("lose", self._rng.uniform(0, 0.3), self._rng.uniform(0, 0.1))
+        self._step("lose", 0.0, 0.0, later_s=_log_uniform(self._rng, 0.5, 10))
 
     def revert(self) -> None:
-        """A virtual machine goes back to a snapshot with its memory."""
+        """A virtual machine is restored from a snapshot with its memory."""
         name = self._one()
         self._step("snapshot", name)
-        self._wait(_spread(self._dice, 0.1, 10))
-        self._step("change", name, self._dice.randrange(100), self._dice.randint(1, 30), self._dice.randrange(3))
-        self._step("revert", name, later_s=_spread(self._dice, 0.1, 10))
+        self._wait(_log_uniform(self._rng, 0.1, 10))
+        self._step("change", name, self._rng.randrange(100), self._rng.randint(1, 30), self._rng.randrange(3))
+        self._step("revert", name, later_s=_log_uniform(self._rng, 0.1, 10))
 
     def replace(self) -> None:
-        """A machine is lost, and another one comes under a new name, perhaps at the same address."""
-        gone = self._dice.choice(self._names)
+        """A machine is replaced by one with a new name, sometimes at the same address."""
+        gone = self._rng.choice(self._names)
         if len(self._names) < 2 or gone == self._names[0]:
             return
         self._names.remove(gone)
         fresh = f"n{self._fresh}"
         self._fresh += 1
-        if self._dice.random() < 0.2:
+        if self._rng.random() < 0.2:
             self._step("leave", gone)
         else:
-            self._step("crash", gone, silently=self._dice.random() < 0.5)
-        wait_s = _spread(self._dice, 0.05, 10)
-        self._step("replace", gone, fresh, same_address=self._dice.random() < 0.6, later_s=wait_s)
+            self._step("crash", gone, silently=self._rng.random() < 0.5)
+        wait_s = _log_uniform(self._rng, 0.05, 10)
+        self._step("replace", gone, fresh, same_address=self._rng.random() < 0.6, later_s=wait_s)
         self._names.append(fresh)
 
     def sleep(self) -> None:
-        """All machines sleep: hours pass."""
-        self._step("sleep", _spread(self._dice, 0.01, 30) * HOUR_S)
+        """All machines sleep for up to 30 hours."""
+        self._step("sleep", _log_uniform(self._rng, 0.01, 30) * HOUR_S)
 
     def _spot_market(self, members_max: int) -> None:
-        """Days on machines that are taken away and replaced: more names than can be remembered."""
+        """Replace machines over several days, until more names have been used than the member list can hold."""
         while self._fresh < members_max + 2:
             self.replace()
-            self._wait(self._dice.uniform(0.5, 2))
-            if self._dice.random() < 0.2:
+            self._wait(self._rng.uniform(0.5, 2))
+            if self._rng.random() < 0.2:
                 self._wait(CALM_S)
                 self.sleep()
 
@@ -215,9 +222,9 @@ KINDS: Final[tuple[Callable[[_Draw], None], ...]] = (
     _Draw.sleep,
 )
 BEYOND_RELEASED: Final = {_Draw.shut, _Draw.revert}
-"""The released version does not stand these, nor large sets on slow networks."""
+"""The faults that the earlier release does not survive. It also fails with large sets on slow networks."""
 
 
-def _spread(dice: random.Random, least: float, most: float) -> float:
-    """Any order of magnitude between two numbers is as likely as the others."""
-    return round(math.exp(dice.uniform(math.log(least), math.log(most))), 4)
+def _log_uniform(rng: random.Random, least: float, most: float) -> float:
+    """Return a log-uniform random number in a range."""
+    return round(math.exp(rng.uniform(math.log(least), math.log(most))), 4)

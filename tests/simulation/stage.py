@@ -1,7 +1,7 @@
-"""A cluster on which a scenario is played, and the laws that it must keep.
+"""Runs a scenario on a simulated cluster, and checks the invariants.
 
-The stage knows the truth: who runs, and which keys each application has named. `SETTLE_S` after the last fault every
-member must agree with it.
+The stage tracks the ground truth: which members run, and which keys each has added. Within `SETTLE_S` after the last
+fault, every member must agree with it.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ if TYPE_CHECKING:
 
 SETTLE_S: Final = 60.0
 DETECTION_S: Final = 16.0
-"""How long it may take to hide a member that is gone: 13 s after a loss of power, and more on a slow network."""
+"""The time allowed to hide a failed member: 13 s after a power loss, plus a margin for slow networks."""
 GENTLE: Final = {"change", "crash", "replace"}
-"""Where nothing else happens, and to few, the dead are hidden in that time. An observer that restarts waits anew."""
+"""`DETECTION_S` is checked only in scenarios with just these steps and few failures. A restart resets an observer."""
 BROKEN_OFF_S: Final = 2 * PART_S
-"""What came of an answer that then broke off is kept no longer."""
+"""The longest time for which the data of an interrupted transfer may be kept."""
 DROPPED_S: Final = DROP_S + 60.0
-"""The keys of a member that is gone are forgotten after so long."""
+"""The time after which the keys of a failed member must have been dropped."""
 QUIET_S: Final = 3.0
-"""A cluster that has agreed with the truth for so long, with nobody ranked last, is taken to go on so; one in
-`FULL_SHARE` is watched to the end."""
+"""A run ends once the cluster has agreed with the truth for this time, with no running member ranked last. One run in
+`FULL_SHARE` continues to the end.
+"""
 FULL_SHARE: Final = 50
 CHECK_EVERY: Final = 400
 NEIGHBOUR_BYTES_S: Final = 600.0
-"""What a member may be sent each second for each other one, when nothing happens."""
+"""The idle traffic allowed to a member, per second and other member."""
 UNREACHED_BYTES_S: Final = 1500.0
-"""What more it may be where one cannot be reached: comparisons with it find the same difference again and again."""
+"""The extra traffic allowed if one member is unreachable. Anti-entropy finds the same difference with it repeatedly."""
 EVENT_BYTES: Final = 5000.0
-"""What each member may be sent for each other one when something happens to a member: the hashes of two comparisons,
-2.1 KB each, and records."""
+"""The traffic allowed to a member for each step and other member: two anti-entropy rounds of 2.1 KB, and records."""
 KEY_BYTES: Final = 45.0
-"""What a member may be sent for a key of 33 bytes that it does not know of its owner."""
+"""The traffic allowed for one new 33-byte key of an owner."""
 KEYS_CHECKED_MAX: Final = 1000
-"""The history of larger sets is not kept."""
+"""With this many keys, the history of the sets is not recorded or checked."""
 
 
 class _Cluster(Simulation):
-    """A simulation in which some nodes run the released version."""
+    """A simulation in which some nodes run the earlier release."""
 
     released: Released | None
     old: set[str]
@@ -68,8 +68,10 @@ class _Cluster(Simulation):
 
 
 class Stage:
-    """One run of a scenario. Its steps are methods; each does nothing when it makes no sense, since steps before it may
-    have been left out."""
+    """One run of a scenario, with a method for each kind of step.
+
+    A step that is impossible does nothing, because shrinking may have removed the steps that it depends on.
+    """
 
     def __init__(self, scenario: Scenario, released: Released | None = None) -> None:
         self._scenario = scenario
@@ -85,16 +87,16 @@ class Stage:
         self._snapshots: dict[str, tuple[Snapshot, dict[bytes, None]]] = {}
         self._shut = ""
         self._allowed_bytes: Counter[str] = Counter()
-        """What each member may have been sent for what happened, beside what goes on all the time."""
+        """The traffic allowed to each member for the steps so far, in addition to idle traffic."""
         self._ended: dict[str, float] = {}
-        """When members that do not run ended; hours that all slept included."""
+        """When each stopped member ended, on a clock that includes the time that all machines slept."""
         self._slept_s = 0.0
         self._patient = False
         self._most: Counter[str] = Counter()
-        """How many keys each had at most: those that went may not have been told to others, before it did too."""
+        """Each member's peak number of keys. It may have failed before the others learned of its removals."""
 
     def play(self) -> list[str]:
-        """Let everything happen, and time pass; what is wrong in the end."""
+        """Run all steps, let the cluster settle, and return the violations."""
         limit = self._scenario.members_max or membership.MEMBERS_MAX
         with mock.patch.object(membership, "MEMBERS_MAX", limit):
             for number, (name, keys) in enumerate(self._scenario.keys.items()):
@@ -107,13 +109,13 @@ class Stage:
                 self._allow_again()
             return self._settle()
 
-    # What may happen.
+    # The steps.
 
     def start(self, name: str, *, changed: int = 0, version: str = "") -> None:
         if name in self._up or name not in self._keys:
             return
         keys = self._keys[name]
-        # One that lost its epoch sends its keys again.
+        # A member that lost its epoch file sends all its keys again.
         known = name in self.cluster.hosts and self.cluster.hosts[name].counter
         self._allow(events=1, keys=changed if known else len(keys), newcomer=name)
         for key in list(keys)[:changed]:
@@ -136,8 +138,11 @@ class Stage:
             self._end(name)
 
     def _allow(self, *, events: int = 0, keys: int = 0, copies: int = 0, newcomer: str = "") -> None:
-        """Something happens that each member may be sent so much for; of `copies` each neighbour sends one. A newcomer
-        is sent the keys of all."""
+        """Raise each member's traffic allowance for a step.
+
+        `keys` are received once, and `copies` once from each neighbour. A `newcomer` also receives the keys of all
+        members.
+        """
         others = len(self._keys) - 1
         each = others * (EVENT_BYTES * events + KEY_BYTES * copies) + KEY_BYTES * keys
         self._most |= Counter({name: len(keys) for name, keys in self._keys.items()})
@@ -146,7 +151,7 @@ class Stage:
             self._allowed_bytes[newcomer] += round(KEY_BYTES * sum(map(len, self._keys.values())))
 
     def _allow_again(self) -> None:
-        """What happens may cut off the answer by which a member gets a whole set, and it is sent that anew."""
+        """Allow the traffic to repeat the transfers that this step may have interrupted."""
         ends = {owner: self.cluster.replica(owner).set.at(owner) for owner in self.cluster.running()}
         for name in ends:
             held = self.cluster.replica(name).set
@@ -226,20 +231,19 @@ class Stage:
         unseen = [name for name, ended_at in self._ended.items() if self._time() - ended_at < 2 * DETECTION_S]
         self.cluster.leap(duration_s)
         self._slept_s += duration_s
-        self._ended.update(dict.fromkeys(unseen, self._time()))  # that they are gone is found out only now
+        self._ended.update(dict.fromkeys(unseen, self._time()))  # their failure is detected only after the sleep
         for name in self.cluster.running():
-            # Content of those who were gone for long is dropped, and who met nobody for very long forgets everybody:
-            # it is sent all that again.
+            # Sets of long-gone members are dropped, and a long-isolated node forgets all members. Both are sent again.
             replica = self.cluster.replica(name)
             estranged = self._slept_s + SETTLE_S > replica.config.forget_s / 2
             lost = self._keys.keys() if estranged else replica.membership.gone.keys() & self._keys.keys()
             if self._slept_s + SETTLE_S > DROP_S:
                 self._allowed_bytes[name] += round(KEY_BYTES * sum(len(self._keys[owner]) for owner in lost))
 
-    # The laws.
+    # The invariants.
 
     def _settle(self) -> list[str]:
-        """Wait until all agree; what is wrong when they have had their time."""
+        """Heal the network, wait for convergence, and return the remaining violations."""
         self.lose(0.0, 0.0)
         self.join()
         self.open()
@@ -261,14 +265,14 @@ class Stage:
                 break
         if wrong := self._disagreements():
             return wrong
-        if wrong := [*self._misrepresented(), *self._talkative()]:
+        if wrong := [*self._wrong_keys(), *self._excess_traffic()]:
             return wrong
-        if self._hoarding():
+        if self._excess_pairs():
             cluster.run(BROKEN_OFF_S)
-        return self._hoarding()
+        return self._excess_pairs()
 
     def _disagreements(self) -> list[str]:
-        """Who sees a member otherwise than it is, or has not come as far as it with its set."""
+        """Describe the members that have a wrong visibility or an outdated set of a running member."""
         cluster = self.cluster
         running = cluster.running()
         found = [f"{name} stopped by itself" for name in sorted(self._up.difference(running))]
@@ -290,8 +294,11 @@ class Stage:
         return found + self._ghosts()
 
     def _ghosts(self, after_s: float = 0.0) -> list[str]:
-        """Who names a member that ended longer ago. Where many seem to go at the same time it may be the observer that
-        is cut off, so they stay its last choice for a while: that counts when there is no patience."""
+        """Describe the members that still list a member that ended more than `after_s` ago.
+
+        After an apparent mass failure, the failed members stay ranked last for a while. That is accepted if `_patient`
+        is set.
+        """
         found = []
         for name in self.cluster.running():
             replica = self.cluster.replica(name)
@@ -305,9 +312,11 @@ class Stage:
     def _time(self) -> float:
         return self.cluster.now + self._slept_s
 
-    def _hoarding(self) -> list[str]:
-        """Who keeps more than the keys of those who run, or ended a short while ago. What one has that nobody reaches
-        is not known to the others."""
+    def _excess_pairs(self) -> list[str]:
+        """Describe the members that hold more pairs than the running and recently ended members account for.
+
+        The keys of an unreachable member are left out, because the others may not know them.
+        """
         kept = self._up.union(name for name, at in self._ended.items() if self._time() - at < DROPPED_S)
         most = sum(self._most[name] for name in kept - {self._shut})
         found = []
@@ -318,8 +327,8 @@ class Stage:
                 found.append(f"{name} keeps {pairs} pairs of {most}")
         return found
 
-    def _talkative(self) -> list[str]:
-        """Who was sent more than what happened accounts for."""
+    def _excess_traffic(self) -> list[str]:
+        """Describe the members that received more traffic than their allowance."""
         always = NEIGHBOUR_BYTES_S * (len(self._keys) - 1) * self.cluster.now
         always += UNREACHED_BYTES_S * self.cluster.now if self._shut else 0.0
         return [
@@ -328,8 +337,8 @@ class Stage:
             if host.bytes_in > (allowed := self._allowed_bytes[name] + always)
         ]
 
-    def _misrepresented(self) -> list[str]:
-        """Whose keys others name wrongly, though they have come as far."""
+    def _wrong_keys(self) -> list[str]:
+        """Describe the members that hold the wrong keys of a running owner."""
         found = []
         for name in self.cluster.running():
             replica = self.cluster.replica(name)

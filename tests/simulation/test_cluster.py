@@ -1,4 +1,4 @@
-"""Whole clusters under faults: safety all the time, and once the network is healed everybody agrees."""
+"""Simulated clusters keep their invariants under faults, and converge once the network has healed."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from gossip.state.membership import Visibility
 from tests.repetitions import first_in_ci
 
 CONVERGENCE_S = 20.0
-"""Of simulated time: a silent member is hidden after 8 s, and a lost one is asked for again by then."""
+"""Simulated seconds. By then an unresponsive member is hidden, and a lost member has been contacted again."""
 
 ROUGH = Faults(loss=0.2, duplication=0.1, latency_s=(0.0005, 0.3))
 ROOT = Path(__file__).parent.parent.parent
 
 
 def play(seed: int, size: int) -> Simulation:
-    """A cluster of `size` nodes through a random half minute of faults; repeat it with the same arguments."""
+    """Run a cluster of `size` nodes through up to 36 s of random faults. The same arguments repeat the run."""
     dice = random.Random(seed)
     names = [f"node{number}" for number in range(size)]
     cluster = Simulation(seed, names[:2], ROUGH)
@@ -62,7 +62,7 @@ def disturb(cluster: Simulation, dice: random.Random, content: dict[str, list[by
 
 
 def settle(cluster: Simulation) -> list[str]:
-    """Heal the network and give the cluster its time; what it still disagrees about."""
+    """Heal the network, wait for convergence, and return the remaining differences."""
     cluster.heal()
     cluster.run(CONVERGENCE_S)
     return cluster.differences()
@@ -92,7 +92,7 @@ def test_a_seed_gives_one_history_whatever_the_hash_seed() -> None:
 
 
 def cluster_of(*names: str, seed: int = 1) -> Simulation:
-    """A cluster on a perfect network, after everybody has met."""
+    """Return a converged cluster on a perfect network."""
     cluster = Simulation(seed, names[:1])
     for name in names:
         cluster.start(name)
@@ -186,13 +186,13 @@ def test_a_lost_epoch_is_learned_again() -> None:
 
 
 @pytest.mark.parametrize("seed", first_in_ci(4, range(1, 11)))
-def test_the_halves_of_a_parted_cluster_rank_each_other_last_then_hide_each_other_and_find_each_other(
+def test_the_sides_of_a_partition_rank_each_other_last_then_hide_each_other_and_merge_after_it_heals(
     seed: int,
 ) -> None:
     names = ["a", "b", "c", "d", "e", "f"]
     cluster = cluster_of(*names, seed=seed)
     cluster.partition(names[:3])
-    cluster.run(13.5)  # the first that are called down may be hidden until it is clear that they are many
+    cluster.run(13.5)  # the first DOWN members may be hidden until the mass failure is recognized
     members = [member.name for member in cluster.replica("a").lookup.members()]
     assert members == names[1:], "half of the cluster down at once: rather this half is cut off"
     assert Visibility.NORMAL not in cluster.views("d")[:3]
@@ -206,7 +206,7 @@ def test_the_halves_of_a_parted_cluster_rank_each_other_last_then_hide_each_othe
 
 
 def leap(cluster: Simulation, gone: str, seconds: float) -> None:
-    """For all, a member has been gone for so much longer."""
+    """Move the time at which a member failed into the past, on all nodes."""
     for name in cluster.running():
         cluster.replica(name).membership.others[gone].gone_at -= seconds
 
@@ -232,7 +232,7 @@ def test_a_member_that_is_gone_is_forgotten_by_all_and_does_not_return_as_a_ghos
         assert "c" not in cluster.replica(name).membership.others
 
 
-def test_of_two_nodes_of_one_name_one_stops_and_says_so() -> None:
+def test_one_of_two_nodes_with_the_same_name_stops() -> None:
     cluster = cluster_of("a", "b", "twin")
     twin = cluster.hosts.pop("twin")
     cluster.hosts["first twin"] = twin

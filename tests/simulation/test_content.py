@@ -1,4 +1,4 @@
-"""Content on its way: sets too large for a moment, at the latencies of real networks."""
+"""The time and traffic for replicating large sets, at the latencies of real networks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.repetitions import first_in_ci
 
 
 @pytest.mark.parametrize("latency_s", [0.005, 0.02])
-def test_the_largest_set_arrives_while_its_owner_goes_on_saying_that_it_is_there(latency_s: float) -> None:
+def test_the_largest_set_arrives_once_although_heartbeats_keep_announcing_it(latency_s: float) -> None:
     cluster = Simulation(3, ["a"], Faults(latency_s=(latency_s, latency_s), ordered=True), check_every=0)
     cluster.start("a", [b"%033d" % number for number in range(65_536)])
     cluster.start("b")
@@ -20,7 +20,7 @@ def test_the_largest_set_arrives_while_its_owner_goes_on_saying_that_it_is_there
 
 @pytest.mark.parametrize("nodes", [2, 20])
 @pytest.mark.parametrize(("fewer", "more"), [(0, 0), (0, 3), (3, 0), (200, 200)])
-def test_a_restart_costs_what_changed_meanwhile(nodes: int, fewer: int, more: int) -> None:
+def test_a_restart_costs_traffic_only_for_the_changed_keys(nodes: int, fewer: int, more: int) -> None:
     names = [f"node{number}" for number in range(nodes)]
     cluster = Simulation(2, names[:1], Faults(ordered=True), check_every=0)
     keys = [b"%033d" % number for number in range(5000)]
@@ -40,7 +40,7 @@ def test_a_restart_costs_what_changed_meanwhile(nodes: int, fewer: int, more: in
 
 
 @pytest.mark.parametrize("seed", first_in_ci(1, [1, 2]))
-def test_many_who_join_at_the_same_time_get_a_large_set_from_those_who_have_it_already(seed: int) -> None:
+def test_simultaneous_joiners_pull_a_large_set_from_each_other(seed: int) -> None:
     cluster = Simulation(seed, ["node0"], Faults(latency_s=(0.01, 0.01), ordered=True), check_every=0, decode_every=200)
     for number in range(25):
         cluster.start(f"node{number}", [b"%033d" % key for key in range(0 if number else 10_000)])
@@ -48,7 +48,7 @@ def test_many_who_join_at_the_same_time_get_a_large_set_from_those_who_have_it_a
     assert not cluster.differences()
 
 
-def test_a_change_among_few_members_costs_each_other_one_a_message() -> None:
+def test_a_change_in_a_full_mesh_costs_one_message_per_member() -> None:
     names = [f"node{number}" for number in range(8)]
     cluster = Simulation(4, names[:1], Faults(ordered=True), check_every=0)
     cluster.start_acquainted({name: [] for name in names})

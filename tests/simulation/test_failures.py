@@ -1,6 +1,6 @@
-"""Members that crash, lose power, stall or are cut off: how soon that is seen, and that nobody else suffers.
+"""Crashes, power losses, stalls and partitions are detected in time, and do not affect healthy members.
 
-The figures are the promises of the package, for clusters of any size.
+The limits are those that the package promises for clusters of any size.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ CRASH_S = 10.0
 POWER_LOSS_S = 13.0
 HEAL_S = 5.0
 RESTORED_S = 60.0
-"""Who could not be reached is well again within this time."""
+"""The time within which an unreachable member recovers after it becomes reachable."""
 TURN_S = 0.5
-"""A replica has something to do at least so often."""
+"""The longest time between two ticks of a replica."""
 FLOOD_S = 0.5
 ALONE_S = MASS_GRACE_S + 60.0
-"""Within this time one that hears nobody has blamed itself, then accused the others, and waited for a mass failure to
-turn out to be one."""
+"""The time within which an isolated node degrades its local health, suspects all others, and waits out the grace period
+of a mass failure.
+"""
 
 
 def acquainted(size: int, seed: int = 1) -> Simulation:
-    """A cluster that has been running for a while; each node holds one key of its own and one that all hold."""
+    """Return a cluster that has been running for a while. Each node holds one key of its own and one common key."""
     names = [f"node{number:03}" for number in range(size)]
     faults = Faults(latency_s=(0.0003, 0.0015), ordered=True)
     cluster = Simulation(seed, names[:2], faults, check_every=200, decode_every=10)
@@ -48,7 +49,7 @@ def counted(cluster: Simulation, what: str) -> int:
 @pytest.mark.parametrize(
     ("silently", "within_s"), [(False, CRASH_S), (True, POWER_LOSS_S)], ids=["crash", "power loss"]
 )
-def test_a_dead_member_is_hidden_everywhere_in_time_and_nobody_else_is(
+def test_a_failed_member_is_hidden_everywhere_in_time_and_no_other_is(
     size: int, silently: bool, within_s: float, seed: int
 ) -> None:
     cluster = acquainted(size, seed)
@@ -66,7 +67,7 @@ def test_a_dead_member_is_hidden_everywhere_in_time_and_nobody_else_is(
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_what_a_dead_member_said_last_does_not_bring_it_back_when_it_comes_after_the_break(size: int) -> None:
+def test_a_message_that_is_handled_after_the_disconnect_does_not_revive_a_crashed_member(size: int) -> None:
     cluster = acquainted(size)
     victim = f"node{size - 1:03}"
     cluster.stall("node000", 0.3)
@@ -82,7 +83,7 @@ def test_what_a_dead_member_said_last_does_not_bring_it_back_when_it_comes_after
     assert cluster.now < 12.0 + CRASH_S
 
 
-def test_a_node_alone_has_nobody_to_suspect() -> None:
+def test_a_single_node_raises_no_suspicion() -> None:
     cluster = Simulation(1, ["a"])
     cluster.start("a", [b"key"])
     cluster.run(60.0)
@@ -119,15 +120,17 @@ def test_a_member_that_stalls_is_never_hidden(stall_s: float, size: int) -> None
 
 @pytest.mark.parametrize("begun_s", [0.0, 1.6, 2.4, 3.4])
 @pytest.mark.parametrize("size", [2, 3, 5, 12])
-def test_a_stall_is_forgiven_for_eight_seconds_whoever_happens_to_probe_meanwhile(size: int, begun_s: float) -> None:
+def test_a_stall_under_eight_seconds_is_survived_even_if_a_random_probe_hits_it(size: int, begun_s: float) -> None:
     cluster = acquainted(size)
     victim = f"node{size // 2:03}"
     replica, host = cluster.replica(victim), cluster.hosts[victim]
     cluster.run(replica._heartbeat_at - host.clock(cluster.now) - 0.01)
-    cluster.stall(victim, 7.9)  # just before it would have said something
+    cluster.stall(victim, 7.9)  # just before its next heartbeat
     cluster.run(begun_s)
-    strangers = [n for n in cluster.running() if n != victim and victim not in cluster.replica(n).membership.linked]
-    prober = (strangers or ["node000"])[0]
+    non_neighbours = [
+        n for n in cluster.running() if n != victim and victim not in cluster.replica(n).membership.linked
+    ]
+    prober = (non_neighbours or ["node000"])[0]
     cluster.replica(prober)._detector._probe(victim, cluster.hosts[prober].clock(cluster.now))
     cluster.run(4.0)
     assert Visibility.LAST in cluster.views(victim)
@@ -137,7 +140,7 @@ def test_a_stall_is_forgiven_for_eight_seconds_whoever_happens_to_probe_meanwhil
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 12])
-def test_who_wakes_from_a_long_stall_accuses_nobody_and_is_back_without_its_content_being_sent(size: int) -> None:
+def test_a_member_that_wakes_from_a_long_stall_suspects_no_one_and_returns_without_resending_keys(size: int) -> None:
     cluster = acquainted(size)
     cluster.stall("node001", 30.0)
     cluster.run(29.0)
@@ -153,10 +156,9 @@ def test_who_wakes_from_a_long_stall_accuses_nobody_and_is_back_without_its_cont
 
 @pytest.mark.parametrize("status", [Status.SUSPECT, Status.DOWN])
 @pytest.mark.parametrize(("size", "seeds"), [(2, 60), (3, 60), (5, 60), (40, 3)])
-def test_a_live_member_that_is_accused_is_alive_again_everywhere_within_a_flood(
+def test_a_false_accusation_is_refuted_everywhere_within_one_dissemination(
     size: int, seeds: int, status: Status
 ) -> None:
-    """P7."""
     for seed in range(1, seeds + 1):
         cluster = acquainted(size, seed)
         victim = f"node{size - 1:03}"
@@ -174,7 +176,7 @@ def test_a_live_member_that_is_accused_is_alive_again_everywhere_within_a_flood(
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_one_that_is_cut_off_is_hidden_and_is_back_soon_after(size: int) -> None:
+def test_an_isolated_member_is_hidden_and_returns_soon_after_the_network_heals(size: int) -> None:
     cluster = acquainted(size)
     cluster.partition(["node000"])
     cluster.run(POWER_LOSS_S)
@@ -190,7 +192,7 @@ def test_one_that_is_cut_off_is_hidden_and_is_back_soon_after(size: int) -> None
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_the_last_one_hides_all_others_after_a_while(size: int) -> None:
+def test_the_last_running_member_eventually_hides_all_others(size: int) -> None:
     cluster = acquainted(size)
     for number in range(1, size):
         cluster.crash(f"node{number:03}", silently=True)
@@ -203,7 +205,7 @@ def test_the_last_one_hides_all_others_after_a_while(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_who_leaves_is_hidden_at_once_and_who_restarts_at_the_same_time_as_all_others_is_known_again(size: int) -> None:
+def test_a_leaving_member_is_hidden_at_once_and_a_restart_of_all_converges(size: int) -> None:
     cluster = acquainted(size)
     names = cluster.running()
     cluster.leave(names[-1])
@@ -219,8 +221,8 @@ def test_who_leaves_is_hidden_at_once_and_who_restarts_at_the_same_time_as_all_o
     assert not cluster.differences()
 
 
-def test_a_ghost_lives_no_longer_than_it_takes_to_find_that_nobody_is_there() -> None:
-    """R4: a record of one whom nobody here knows counts, and is looked into first."""
+def test_a_stale_record_of_a_forgotten_member_is_detected_like_a_failure() -> None:
+    """R4: the record of an unknown member is accepted, and that member is probed first."""
     cluster = acquainted(12)
     ghost = replace(cluster.replica("node000").me, name="ghost", epoch=Epoch(1, 1), publish_port=1, router_port=2)
     cluster.replica("node000")._encounters.learn(Claim(ghost), cluster.hosts["node000"].clock(cluster.now))
@@ -232,9 +234,7 @@ def test_a_ghost_lives_no_longer_than_it_takes_to_find_that_nobody_is_there() ->
 
 @pytest.mark.parametrize("size", [2, 3, 5, 40])
 @pytest.mark.parametrize("parted_s", [20.0, 100.0])
-def test_parted_halves_are_one_again_soon_after_and_no_live_member_is_hidden_on_its_side(
-    parted_s: float, size: int
-) -> None:
+def test_a_healed_partition_merges_soon_without_hiding_a_member_on_its_own_side(parted_s: float, size: int) -> None:
     cluster = acquainted(size)
     half = [f"node{number:03}" for number in range(size // 2)]
     cluster.partition(half)
@@ -255,7 +255,7 @@ def test_parted_halves_are_one_again_soon_after_and_no_live_member_is_hidden_on_
 
 
 @pytest.mark.parametrize("seed", [1, *range(2, 31, 4)])
-def test_a_node_that_hears_nobody_blames_itself_first_and_recovers(seed: int) -> None:
+def test_an_isolated_node_degrades_its_own_health_before_it_suspects_and_recovers(seed: int) -> None:
     cluster = acquainted(12, seed)
     cluster.partition(["node005"])
     cluster.run(15.0)
@@ -267,7 +267,7 @@ def test_a_node_that_hears_nobody_blames_itself_first_and_recovers(seed: int) ->
 
 
 @pytest.mark.parametrize("size", [2, 3, 12, 40])
-def test_who_can_call_the_others_but_cannot_be_reached_is_ranked_last_and_costs_little(size: int) -> None:
+def test_a_member_that_accepts_no_connections_is_ranked_last_and_adds_little_traffic(size: int) -> None:
     cluster = acquainted(size)
     before = sum(host.bytes_in for host in cluster.hosts.values())
     cluster.run(20.0)
@@ -288,7 +288,7 @@ def test_who_can_call_the_others_but_cannot_be_reached_is_ranked_last_and_costs_
 
 
 @pytest.mark.parametrize("size", [3, 12])
-def test_who_can_be_reached_again_just_as_it_denies_a_suspicion_is_well_a_minute_later(size: int) -> None:
+def test_a_member_that_becomes_reachable_right_after_a_refutation_recovers_within_a_minute(size: int) -> None:
     cluster = acquainted(size)
     shut = f"node{size - 1:03}"
     cluster.close(cluster.running(), shut, list(Port))
@@ -315,7 +315,7 @@ def test_a_crashed_member_is_hidden_in_time_when_another_one_gets_its_address(si
 
 @pytest.mark.parametrize("wait_s", [3.0, 6.0, 8.4])
 @pytest.mark.parametrize("size", [2, 3, 12])
-def test_who_gets_the_address_of_one_that_lost_power_gives_it_no_more_time(size: int, wait_s: float) -> None:
+def test_reusing_the_address_of_a_member_that_lost_power_does_not_delay_its_detection(size: int, wait_s: float) -> None:
     cluster = acquainted(size)
     victim = f"node{size - 1:03}"
     cluster.crash(victim, silently=True)
@@ -328,7 +328,7 @@ def test_who_gets_the_address_of_one_that_lost_power_gives_it_no_more_time(size:
     assert set(cluster.views(victim)) <= {Visibility.HIDDEN, None}
 
 
-def test_a_newcomer_gets_everything_in_parts_and_bothers_nobody_with_it() -> None:
+def test_a_joining_node_gets_the_state_in_parts_and_does_not_forward_it() -> None:
     names = [f"node{number:03}" for number in range(20)]
     faults = Faults(latency_s=(0.0003, 0.0015), ordered=True)
     cluster = Simulation(3, names[:2], faults, check_every=0)
@@ -355,7 +355,7 @@ def test_the_largest_set_of_one_owner_arrives_whole() -> None:
 
 
 @pytest.mark.parametrize("stay", [10, 5_000])
-def test_thousands_of_removals_at_once_reach_those_who_hold_the_set(stay: int) -> None:
+def test_thousands_of_removals_at_once_reach_the_other_replicas(stay: int) -> None:
     cluster = Simulation(3, ["a"], Faults(ordered=True), check_every=0)
     keys = [b"%033d" % number for number in range(10_000)]
     cluster.start("a", keys)

@@ -1,4 +1,4 @@
-"""A hundred nodes: large enough for rings, small enough for every run of the tests."""
+"""A cluster of a hundred nodes, which is large enough to use the rings and small enough for every test run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LAN = Faults(latency_s=(0.0003, 0.0015), ordered=True)
 
 
 def hundred(seed: int, faults: Faults = LAN) -> Simulation:
-    """A hundred nodes that hold much the same keys and know each other."""
+    """Return a converged cluster of a hundred nodes with overlapping keys."""
     dice = random.Random(seed)
     pool = [dice.randbytes(33) for _ in range(60)]
     cluster = Simulation(seed, NAMES[:3], faults, check_every=2000, decode_every=20)
@@ -27,7 +27,7 @@ def hundred(seed: int, faults: Faults = LAN) -> Simulation:
 
 
 def late(cluster: Simulation) -> float:
-    """The longest that a tracked change took to any node."""
+    """Return the highest latency of any tracked change to any node."""
     assert not any(host.awaits for host in cluster.hosts.values()), "not everywhere yet"
     return max(latency for change in cluster.changes for latency in change.latencies)
 
@@ -73,7 +73,7 @@ def test_removals_travel_through_relays_as_surely_as_additions() -> None:
     assert sum(cluster.replica(name).counters.audit_mismatches for name in NAMES) == 0
 
 
-def test_loss_costs_a_moment_and_nothing_more() -> None:
+def test_message_loss_only_delays_convergence() -> None:
     cluster = hundred(4, Faults(loss=0.02, latency_s=(0.0003, 0.0015)))
     for number in range(100):
         cluster.add(NAMES[number], b"lossy%d" % number)
@@ -90,7 +90,7 @@ def test_idle_traffic_is_a_few_kilobytes_a_second() -> None:
     assert max(cluster.hosts[name].bytes_in - before[name] for name in NAMES) < 10 * 10_000
 
 
-def test_a_rolling_restart_sends_no_content_again_and_suspects_nobody_who_is_there() -> None:
+def test_a_rolling_restart_converges_and_declares_no_member_down() -> None:
     cluster = hundred(6)
     for name in NAMES[:10]:
         keys = [key for _, key in cluster.replica(name).set.elements(name)]
@@ -103,8 +103,7 @@ def test_a_rolling_restart_sends_no_content_again_and_suspects_nobody_who_is_the
     assert sum(cluster.replica(name).counters.downs for name in NAMES) == 0
 
 
-def test_stubs_and_content_of_the_dead_are_gone_in_the_end() -> None:
-    """P6."""
+def test_the_keys_and_the_record_of_a_failed_member_are_eventually_dropped() -> None:
     cluster = Simulation(7, NAMES[:1], LAN, check_every=500, decode_every=20, config={"forget_s": 160.0})
     cluster.start_acquainted({name: [b"all", name.encode()] for name in NAMES[:5]})
     cluster.crash("node004")

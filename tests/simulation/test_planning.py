@@ -1,4 +1,4 @@
-"""Scenarios played: by the product's replicas, and by the reduced model, which must come to the same."""
+"""Runs planning scenarios with real replicas and with the reduced model, which must agree."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ SMALL = Scenario(
     stalls_per_hour=60.0,
 )
 TOLERANCE = 0.2
-"""How far the reduced model may be from the full one, as a share of the figure."""
+"""The allowed relative difference between the reduced and the full model."""
 TOLERANCE_S = 1.0
-"""And when something is hidden, which depends on when it was last heard of."""
+"""The allowed difference in the time to hide a member, which depends on the time of its last heartbeat."""
 
 
 def played(run: Run) -> Report:
@@ -42,7 +42,7 @@ def small() -> Report:
     return played(FullRun(SMALL))
 
 
-def test_a_scenario_is_played_to_its_end_and_nothing_is_lost(small: Report) -> None:
+def test_a_scenario_runs_to_its_end_and_all_changes_arrive(small: Report) -> None:
     assert small.complete
     assert [part.when for part in small.propagation] == ["quiet", "roll-out", "partition", "later"]
     assert sum(part.missing for part in small.propagation) == 0
@@ -72,7 +72,7 @@ def test_a_partition_hides_across_it_and_heals(small: Report) -> None:
     assert parted.max_s > 10.0, "what is made on one side waits for the other"
 
 
-def test_loss_and_distance_are_played() -> None:
+def test_loss_and_latency_between_zones_affect_the_result() -> None:
     near = Scenario(nodes=30, duration_s=12.0, rollout_adds_per_s=0.0)
     far = replace(near, zones=2, latency_between_s=(0.05, 0.05))
     [quick], [slow] = played(FullRun(near)).propagation, played(FullRun(far)).propagation
@@ -83,7 +83,7 @@ def test_loss_and_distance_are_played() -> None:
     assert lossy.traffic[-1].messages_in != whole.traffic[-1].messages_in
 
 
-def test_a_run_that_is_ended_early_reports_what_there_is() -> None:
+def test_a_run_that_is_stopped_early_reports_its_partial_results() -> None:
     for kind in (FullRun, ReducedRun):
         run = kind(Scenario(nodes=30))
         assert not run.report().complete
@@ -120,7 +120,7 @@ def test_another_seed_gives_another_report() -> None:
 
 
 @pytest.mark.timeout(600)
-def test_the_reduced_model_comes_to_the_same_as_the_full_one_at_200_nodes() -> None:
+def test_the_reduced_model_agrees_with_the_full_one_at_200_nodes() -> None:
     scenario = Scenario(
         nodes=200,
         zones=2,

@@ -1,4 +1,4 @@
-"""A virtual machine is restored with its memory: its node goes on in an epoch of which the others know more."""
+"""A node that is restored from a memory snapshot continues an epoch of which the other replicas have seen more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.simulation import Faults, Simulation
 
 @pytest.mark.parametrize("size", [2, 3, 12, 40])
 @pytest.mark.parametrize(("lost", "made"), [(10, 0), (10, 10), (1, 1), (1, 20)])
-def test_what_a_restored_member_has_is_known_again(size: int, lost: int, made: int) -> None:
+def test_the_set_of_a_restored_member_converges(size: int, lost: int, made: int) -> None:
     names = [f"node{number}" for number in range(size)]
     cluster = Simulation(1, names[:2], Faults(ordered=True), check_every=0, decode_every=50)
     cluster.start_acquainted({name: [name.encode()] for name in names})
@@ -31,7 +31,7 @@ def test_what_a_restored_member_has_is_known_again(size: int, lost: int, made: i
         cluster.replica(name).check()
 
 
-def test_one_who_left_and_is_restored_is_known_again_though_it_can_only_answer() -> None:
+def test_a_member_that_left_and_is_restored_rejoins_although_it_can_only_reply() -> None:
     cluster = Simulation(1, ["reached", "shut"], Faults(ordered=True), check_every=0, decode_every=50)
     cluster.start_acquainted({"reached": [b"here"], "shut": [b"there"]})
     cluster.run(12.0)

@@ -1,5 +1,4 @@
-"""Random scenarios keep the laws: some for every run of the tests. `tox -e simulation -- --seeds N` plays as many as
-there is time for."""
+"""Random scenarios keep the invariants. `tox -e simulation -- --seeds N` runs more of them."""
 
 from __future__ import annotations
 

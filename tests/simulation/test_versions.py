@@ -1,8 +1,7 @@
-"""A cluster changes over to the next version of the protocol, and back, while it runs.
+"""A running cluster upgrades to the next protocol version, and downgrades again.
 
-There is no next version yet, so the newer nodes here are today's with a higher number; the older ones are today's, and
-drop what is said in a version that they do not know. What today's version looks like is frozen in
-`tests.unit.gossip.wire.test_codec`.
+There is no next version yet. The newer nodes here run the current code with a higher version number, and the older
+nodes drop messages of that version. `tests.unit.gossip.wire.test_codec` freezes the bytes of the current version.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ MEET_S = 5.0
 
 
 class Mixed(Simulation):
-    """A cluster in which the nodes named in `newer` speak the next version; `refused` counts what others dropped."""
+    """A cluster in which the nodes in `newer` support the next version. `refused` counts the dropped messages."""
 
     newer: set[str]
     refused = 0
@@ -37,7 +36,7 @@ class Mixed(Simulation):
         super().dispatch(host, sender, message, able)
 
     def spoken(self) -> set[int]:
-        """The versions in which the running nodes speak."""
+        """Return the protocol versions that the running nodes send."""
         return {self.replica(name).sender().protocol for name in self.running()}
 
 
@@ -70,7 +69,7 @@ def restart(cluster: Mixed, name: str, *, newer: bool) -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 12])
-def test_a_cluster_changes_over_and_back_and_speaks_what_all_understand(mixed: Mixed, size: int) -> None:
+def test_a_cluster_upgrades_and_downgrades_and_uses_the_version_that_all_support(mixed: Mixed, size: int) -> None:
     names = [f"node{number}" for number in range(size)]
     for name in names:
         mixed.start(name, [name.encode(), b"all"])

@@ -1,1 +1,3 @@
-"""How an agent finds the first other one: addresses, DNS, a page, a Kubernetes Lease."""
+"""Finds the seeds through which an agent joins its cluster: addresses, DNS names, an HTTP list or a Kubernetes
+Lease.
+"""

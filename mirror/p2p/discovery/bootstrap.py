@@ -1,16 +1,14 @@
-"""Through whom an agent joins: what the setting `seeds` means now.
+"""Turns the `seeds` setting into the addresses through which an agent can join. There are three kinds of entry:
 
-A seed is one of
+- An address such as `10.0.0.7:29993`, or a DNS name such as `skvaller.skvaller.svc:29993`. Gossip resolves these itself
+  at each attempt to join.
+- A URL such as `https://example.com/seeds`. It serves seeds that are separated by commas or white space, and may have
+  comments (`# ...`).
+- `lease:NAME`, a Lease in the pod's namespace whose holder is the seed (see `election`).
 
-- `10.0.0.7:29993`, an agent (*static*), or `skvaller.skvaller.svc:29993`, a name whose addresses are agents (*DNS*):
-  these gossip looks up itself, at each attempt to join;
-- `https://example.com/seeds`, a page with such seeds, separated by commas or white space, and comments (`# ...`)
-  (*HTTP*);
-- `lease:NAME`, a Lease in the pod's namespace, whose holder is the seed (*Lease*; see `election`).
-
-An agent asks pages and Leases while it is alone. Once it has met others, only the first `ASKERS_MAX` of all members in
-the order of their names go on asking: what they find they tell the others by gossip, so the load does not grow with the
-cluster. Nothing that happens to a seed, a page, the API server or DNS afterwards touches a cluster that has formed.
+An agent polls URLs and Leases while it is alone. After it has joined, only the first `ASKERS_MAX` members by name keep
+polling, and the holder of a Lease. The members that they find spread by gossip, so the load does not grow with the
+cluster. A cluster that has formed is not affected by an outage of a seed, a URL, the API server or DNS.
 """
 
 from __future__ import annotations
@@ -34,15 +32,15 @@ log = logging.getLogger("mirror.bootstrap")
 
 ASKERS_MAX: Final = 3
 LEAVE_S_MAX: Final = 2.0
-"""An agent that stops waits no longer for the API server."""
+"""The longest time that a stopping agent waits for the API server."""
 
 
 class Bootstrap:
-    """All seeds of an agent; `run` keeps those up to date that have to be asked for.
+    """All seeds of an agent. `run` polls the URLs and Leases among them.
 
-    `me` is this agent's own `host:port`. The texts are those of the setting, which has checked them; `environment` and
-    `account` tell how to reach the Kubernetes API. Raises `mirror.config.settings.settings.SettingsError` when a Lease
-    cannot be reached from here.
+    `seeds` are the validated entries of the setting, and `me` is this agent's own `host:port`. `environment` and
+    `account` locate the Kubernetes API. Raises `SettingsError` if a Lease is listed but the agent does not run in a
+    pod.
     """
 
     def __init__(
@@ -54,54 +52,54 @@ class Bootstrap:
         met: Met | None = None,
     ) -> None:
         self.met = met or Met(None)
-        """Those who are asked too while this agent is alone."""
+        """The members from earlier runs, which are extra seeds while this agent is alone."""
         self.fixed = tuple(seed for seed in seeds if not seed.startswith((*PAGE_SEEDS, LEASE_SEED)))
-        """The static ones and the names, which gossip looks up itself."""
-        self._asked: dict[str, Asked] = {}
+        """The addresses and DNS names, which gossip resolves itself."""
+        self._sources: dict[str, Asked] = {}
         for seed in seeds:
-            # What these need is loaded for them alone: an HTTP client above all.
+            # Imported only when needed, mainly to avoid loading the HTTP client.
             if seed.startswith(PAGE_SEEDS):
                 from mirror.p2p.discovery.http_seeds import Page  # noqa: PLC0415
 
-                self._asked[seed] = Page(seed)
+                self._sources[seed] = Page(seed)
             elif seed.startswith(LEASE_SEED):
                 from mirror.p2p.discovery.kubernetes import ACCOUNT, KubernetesApi  # noqa: PLC0415
                 from mirror.p2p.discovery.lease_seed import LeaseSeed  # noqa: PLC0415
 
                 api = KubernetesApi(environment, account or ACCOUNT)
-                self._asked[seed] = LeaseSeed(api, seed.removeprefix(LEASE_SEED), me)
-        self._trouble: dict[str, str] = {}
+                self._sources[seed] = LeaseSeed(api, seed.removeprefix(LEASE_SEED), me)
+        self._errors: dict[str, str] = {}
 
     def seeds(self) -> list[str]:
-        """What they all said last, as `host:port`."""
-        return [seed for asked in self._asked.values() for seed in asked.seeds]
+        """Return the latest seeds of all polled sources, as `host:port`."""
+        return [seed for source in self._sources.values() for seed in source.seeds]
 
     async def run(self, name: str, others: Callable[[], Sequence[str]]) -> None:
-        """Ask until cancelled, and then give up what this agent holds; returns at once when there is nobody to ask.
+        """Poll until cancelled, then release this agent's Leases. Return at once if there is nothing to poll.
 
-        `name` is this agent's name, `others` gives those of the members that it has met.
+        `name` is this agent's name, and `others` returns the names of the other members.
         """
         try:
-            while self._asked:
-                stands_first = sum(other < name for other in others()) < ASKERS_MAX
-                waits = [await self._ask(*each) for each in self._asked.items() if stands_first or each[1].must]
+            while self._sources:
+                is_among_first = sum(other < name for other in others()) < ASKERS_MAX
+                waits = [await self._poll(*each) for each in self._sources.items() if is_among_first or each[1].must]
                 await asyncio.sleep(min(waits, default=ASK_S))
         finally:
-            with suppress(SeedError, TimeoutError):  # then it runs out
+            with suppress(SeedError, TimeoutError):  # the Lease then expires
                 async with asyncio.timeout(LEAVE_S_MAX):
-                    for asked in self._asked.values():
-                        await asked.leave()
+                    for source in self._sources.values():
+                        await source.leave()
 
-    async def _ask(self, seed: str, asked: Asked) -> float:
-        """Ask one, and tell when what it says changes; returns in how many seconds to ask again."""
-        before, trouble = asked.seeds, self._trouble.pop(seed, None)
+    async def _poll(self, seed: str, source: Asked) -> float:
+        """Poll one source, and log a change of its seeds or its error. Return the seconds until the next poll."""
+        before, last_error = source.seeds, self._errors.pop(seed, None)
         try:
-            good_s = await asked.ask(asyncio.get_running_loop().time())
+            good_s = await source.ask(asyncio.get_running_loop().time())
         except SeedError as error:
-            self._trouble[seed] = str(error)
-            if self._trouble[seed] != trouble:
+            self._errors[seed] = str(error)
+            if self._errors[seed] != last_error:
                 log.warning("seed %s: %s; tried again every %.0f s", seed, error, ASK_S)
             return ASK_S
-        if trouble is not None or asked.seeds != before:
-            log.info("seed %s: now %s", seed, ", ".join(asked.seeds) or "nobody")
+        if last_error is not None or source.seeds != before:
+            log.info("seed %s: now %s", seed, ", ".join(source.seeds) or "nobody")
         return good_s

@@ -1,13 +1,13 @@
-"""Who holds a Lease, and whether it is this node's turn to: the decisions, without the Kubernetes API (`lease`).
+"""Decides when this node should take or renew a Kubernetes Lease. `lease` makes the API calls.
 
-The holder of the Lease is a *seed*: its identity is the `host:port` that others join through. To be one is no power:
-two seeds at a time, or none for a while, are harmless once their cluster is formed. So nothing stops when the API
-server is away, and a holder that cannot renew need not step down.
+The holder of the Lease is the *seed*: its identity is the `host:port` through which other agents join. It has no other
+privileges, so two seeds at once, or none for a while, do not harm a cluster that has formed. Nothing stops when the API
+server is down, and a holder that cannot renew need not step down.
 
-As in client-go's leader election, a holder is gone when nothing has changed for some time *as seen from here*: the
-times in the Lease are other machines', whose clocks differ. There one waits for the whole duration from when the last
-renewal was seen, so the next leader comes later than that. Here the next seed is to be there when the duration has
-passed since the renewal itself: so what a look may be late, and what the calls take, comes off the wait.
+As in client-go's leader election, a Lease expires when it has not changed for some time on the local clock, because its
+timestamps come from other machines. client-go waits for the whole duration after it saw the last renewal, so its next
+leader comes later than the duration. Here the next seed should exist within the duration after the renewal itself, so
+the wait is shortened by the polling delay and the time for the calls.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from typing import Final
 
 LEASE_DURATION_S: Final = 15
 RENEW_S: Final = 3.0
-"""How often the holder renews, and the candidates look."""
+"""How often the holder renews the Lease, and the other candidates poll it."""
 MARGIN_S: Final = 2 * RENEW_S
-"""So much before its duration has passed, as seen from here, a Lease may be taken: one turn for the look, which may see
-the last renewal that late, and one for the calls. It leaves the holder two renewals, of which one has to arrive."""
+"""How long before the end of its duration a Lease may be taken. One interval covers the polling delay, and one the API
+calls. The holder still has two attempts to renew, of which one must succeed.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """What an election needs of a Lease. `holder` is empty when it was given up, or never taken."""
+    """The fields of a Lease that an election needs. `holder` is empty if it was released or never taken."""
 
     holder: str
     version: str
@@ -35,7 +36,7 @@ class Lease:
 
 
 class Election:
-    """One candidate's view. `me` is its identity."""
+    """One candidate's view of a Lease. `me` is its identity."""
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -44,26 +45,26 @@ class Election:
 
     @property
     def holder(self) -> str:
-        """Who held the Lease when it was last seen; empty when that is not known."""
+        """The holder at the last poll, or an empty string."""
         return self._seen.holder if self._seen else ""
 
     @property
     def mine(self) -> bool:
-        """Whether this node held it."""
+        """Whether this node was the holder at the last poll."""
         return self.holder == self._me
 
     def observe(self, lease: Lease, now: float) -> bool:
-        """Take note of the Lease as it is; tells whether this node should write itself into it."""
+        """Record the current state of the Lease, and return whether this node should take or renew it."""
         if self._seen is None or self._seen.version != lease.version:
             self._changed_at = now
         self._seen = lease
-        return self.mine or not lease.holder or now >= self._runs_out_at(lease)
+        return self.mine or not lease.holder or now >= self._expires_at(lease)
 
     def wait_s(self, now: float) -> float:
-        """How long until the Lease should be looked at again: a turn, or less when it runs out before that."""
+        """Return the seconds until the next poll: `RENEW_S`, or less if the Lease expires sooner."""
         if self._seen is None or self.mine:
             return RENEW_S
-        return min(RENEW_S, max(0.0, self._runs_out_at(self._seen) - now))
+        return min(RENEW_S, max(0.0, self._expires_at(self._seen) - now))
 
-    def _runs_out_at(self, lease: Lease) -> float:
+    def _expires_at(self, lease: Lease) -> float:
         return self._changed_at + max(RENEW_S, lease.duration_s - MARGIN_S)

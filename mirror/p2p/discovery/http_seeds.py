@@ -1,4 +1,4 @@
-"""A page that names seeds."""
+"""A seed source that downloads a list of seeds over HTTP."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REDIRECTS_MAX: Final = 10
 
 
 class Page:
-    """A page with seeds."""
+    """Polls a URL that serves a list of seeds."""
 
     must = False
 
@@ -35,7 +35,7 @@ class Page:
         self._url = url
 
     async def ask(self, _now: float) -> float:
-        """Read the page. At most `SEEDS_MAX` seeds of it count."""
+        """Download the list, and keep its first `SEEDS_MAX` seeds. Return the seconds until the next poll."""
         try:
             async with asyncio.timeout(PAGE_S_MAX), aiohttp.ClientSession() as session:
                 text = plain_text((await self._download(session)).decode())
@@ -45,7 +45,7 @@ class Page:
         return ASK_S
 
     async def _download(self, session: aiohttp.ClientSession) -> bytes:
-        """Follows redirects itself, because the proxy depends on the URL, by the same rules as for registries."""
+        """Return the list's bytes. Redirects are followed here, because each URL may need another proxy."""
         url, proxies = self._url, Proxies.read(os.environ)
         for _ in range(REDIRECTS_MAX):
             async with session.get(url, proxy=proxies.find(url), allow_redirects=False) as response:
@@ -57,4 +57,4 @@ class Page:
         raise SeedError("the server redirects too often")
 
     async def leave(self) -> None:
-        """A page does not mind."""
+        """Do nothing, because there is nothing to release."""

@@ -1,6 +1,6 @@
-"""The members that this agent met last, in a small file: after a restart it finds them although its seeds are down.
+"""Stores the addresses of some members in a file, so that an agent can rejoin after a restart while its seeds are down.
 
-They are asked only while it is alone.
+They are used as seeds only while the agent is alone.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 KEPT_MAX: Final = 16
 ASKED_MAX: Final = 4
-"""So many are asked at each attempt; the configured seeds are to have their turn."""
+"""The most stored addresses used in one attempt to join, which leaves room for the configured seeds."""
 LOOK_S: Final = 10.0
 PORT_MAX: Final = 65535
 
@@ -30,7 +30,7 @@ log = logging.getLogger("mirror.seeds")
 
 
 class Met:
-    """The members in a file, each as `address:port`. Without a file there are none."""
+    """The stored members, each as `address:port`. Without a file, nothing is stored."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -38,24 +38,24 @@ class Met:
         self._kept: list[str] = []
         if file is not None:
             with suppress(OSError, UnicodeDecodeError):
-                self._kept = [line for line in file.read_text().splitlines()[:KEPT_MAX] if _is_place(line)]
+                self._kept = [line for line in file.read_text().splitlines()[:KEPT_MAX] if _is_address(line)]
 
     @classmethod
     def beside(cls, epoch_file: Path | None) -> Met:
-        """The members in the file next to an agent's epoch file."""
+        """Use the `.met` file next to an agent's epoch file."""
         return cls(epoch_file and epoch_file.with_name(f"{epoch_file.name}.met"))
 
     def seeds(self) -> list[str]:
-        """Some of them."""
+        """Return a random sample of the stored addresses."""
         return self._rng.sample(self._kept, min(ASKED_MAX, len(self._kept)))
 
     async def note(self, members: Sequence[Member]) -> None:
-        """Keep some of these, unless the file already has more than half as many of them as it would get."""
-        places = [place for each in members if _is_place(place := _place(each))]
-        wanted = min(KEPT_MAX, len(places))
-        if self._file is None or not places or 2 * len(set(places).intersection(self._kept)) > wanted:
+        """Store a random sample of these members, unless more than half of a sample's size is already stored."""
+        addresses = [address for each in members if _is_address(address := _address(each))]
+        wanted = min(KEPT_MAX, len(addresses))
+        if self._file is None or not addresses or 2 * len(set(addresses).intersection(self._kept)) > wanted:
             return
-        self._kept = self._rng.sample(places, wanted)
+        self._kept = self._rng.sample(addresses, wanted)
         try:
             await in_thread(_write, self._file, self._kept)
         except OSError as error:
@@ -63,18 +63,18 @@ class Met:
             self._file = None
 
     async def watch(self, members: Callable[[], Sequence[Member]]) -> None:
-        """Note whom this agent meets, until cancelled."""
+        """Update the file periodically until cancelled. Return if there is no file, or it cannot be written."""
         while self._file is not None:
             await self.note(members())
             await asyncio.sleep(LOOK_S)
 
 
-def _place(member: Member) -> str:
+def _address(member: Member) -> str:
     host = f"[{member.address}]" if ":" in member.address else member.address
     return f"{host}:{member.router_port}"
 
 
-def _is_place(text: str) -> bool:
+def _is_address(text: str) -> bool:
     host, _, port = text.rpartition(":")
     try:
         ip_address(host.removeprefix("[").removesuffix("]"))
@@ -83,7 +83,7 @@ def _is_place(text: str) -> bool:
     return port.isascii() and port.isdecimal() and 0 < int(port) <= PORT_MAX
 
 
-def _write(file: Path, places: Sequence[str]) -> None:
+def _write(file: Path, addresses: Sequence[str]) -> None:
     new = file.with_name(f"{file.name}.new")
-    new.write_text("".join(f"{place}\n" for place in places))
+    new.write_text("".join(f"{address}\n" for address in addresses))
     new.replace(file)

@@ -1,7 +1,7 @@
-"""The Kubernetes API, called with the pod's own service account over plain HTTPS; no client library.
+"""A minimal client for the Kubernetes API, which uses the pod's service account and needs no client library.
 
-Agents use it for nothing unless they are told to: for the Lease through which they find each other (`lease`), for the
-cluster secret (`skvaller secret`), and to take a taint off a node that is ready (`skvaller untaint`).
+It is used only on request: for the Lease through which agents find each other (`lease`), for the cluster secret
+(`skvaller secret`), and to remove a taint from a node that is ready (`skvaller untaint`).
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CALL_S_MAX: Final = 5.0
 ANSWER_BYTES_MAX: Final = 1 << 22
-"""More than any object may have: etcd's limit is 1.5 MiB."""
+"""The limit for a response. No object is this large, because etcd's limit is 1.5 MiB."""
 
-_MEANINGS: Final = {
+_STATUS_TEXTS: Final = {
     401: "the API server does not know the service account",
     403: "the service account's role does not allow it",
     404: "there is no such object",
@@ -34,11 +34,11 @@ _MEANINGS: Final = {
 
 
 class ApiError(Exception):
-    """A call failed; says why. Whether a write took place is not known."""
+    """A call failed, and the message gives the reason. A write may still have taken effect."""
 
 
 class ConflictError(ApiError):
-    """Somebody else wrote since the object was read; this write did not take place."""
+    """The object was modified after it was read, so this write was rejected."""
 
 
 class MissingError(ApiError):
@@ -66,13 +66,13 @@ class KubernetesApi:
         self._token = account / "token"
 
     async def call(self, method: str, path: str, document: object = None, media_type: str = "application/json") -> Any:
-        """Send a document, if there is one, and return the object that comes back. Raises `ApiError`."""
+        """Make a request, with `document` as its body if given, and return the response's object. Raises `ApiError`."""
         url = self._url + path
         try:
-            # Read each time: the kubelet renews the token long before it ends.
+            # Read the token for each call, because the kubelet rotates it.
             headers = {"Authorization": f"Bearer {self._token.read_text().strip()}", "Content-Type": media_type}
             data = None if document is None else orjson.dumps(document)
-            # A connection for each call: they are rare, and each should find an API server that has moved.
+            # Open a new connection for each call. Calls are rare, and the API server may have moved.
             async with (
                 aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=CALL_S_MAX)) as session,
                 session.request(method, url, headers=headers, data=data, ssl=self._ssl) as response,
@@ -80,7 +80,7 @@ class KubernetesApi:
                 if response.status == 409:
                     raise ConflictError(f"{method} {url}: written by another")
                 if response.status not in {200, 201}:
-                    meaning = _MEANINGS.get(response.status, "the API server does not do it")
+                    meaning = _STATUS_TEXTS.get(response.status, "the API server does not do it")
                     error = MissingError if response.status == 404 else ApiError
                     raise error(f"{method} {url}: {meaning} ({response.status})")
                 answer = orjson.loads(await read_body(response, ANSWER_BYTES_MAX))

@@ -1,7 +1,8 @@
-"""One Lease in the Kubernetes API. Who may hold it, and when, is decided in `election`.
+"""Reads and writes one Lease in the Kubernetes API. `election` decides when to take it.
 
-The agents make it, since some tools that deploy (Argo CD) leave Leases out. They do it by a PUT, which Kubernetes
-allows for Leases: a PUT names its object, so the rights to create, get and update can be for this one alone.
+The agents create the Lease themselves, because some deployment tools, such as Argo CD, skip Leases. They use a PUT,
+which Kubernetes allows for creating a Lease. A PUT names its object, so the permissions to create, get and update can
+be restricted to this one Lease.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ class LeaseObject:
         }
 
     async def read(self) -> Lease:
-        """The Lease as it is."""
+        """Return the current Lease, and create it if it does not exist."""
         try:
             return self._lease(await self._api.call("GET", self._path))
         except MissingError:
             return self._lease(await self._api.call("PUT", self._path, self._new))
 
     async def write(self, holder: str) -> Lease:
-        """Make `holder` hold the Lease that was read last, renewed now; empty gives it up."""
+        """Set the holder of the Lease that was last read, and renew it. An empty `holder` releases it."""
         now = datetime.now(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
         before = self._document.get("spec") or {}
         spec = before | {"holderIdentity": holder, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": now}

@@ -1,4 +1,4 @@
-"""The holder of a Lease as a seed."""
+"""A seed source that returns the holder of a Kubernetes Lease, and competes for that Lease."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class LeaseSeed:
-    """A Lease, for which this agent is a candidate."""
+    """Polls a Lease, with this agent as one of the candidates."""
 
     def __init__(self, api: KubernetesApi, name: str, me: str) -> None:
         self.seeds: Sequence[str] = ()
@@ -27,16 +27,16 @@ class LeaseSeed:
 
     @property
     def must(self) -> bool:
-        """Whether this agent holds it, and so has to renew it."""
+        """Whether this agent holds the Lease, and therefore has to renew it."""
         return self._election.mine
 
     async def ask(self, now: float) -> float:
-        """Look at the Lease, and take or renew it when it is this agent's turn."""
+        """Read the Lease, and take or renew it if the election says so. Return the seconds until the next poll."""
         try:
             if self._election.observe(await self._lease.read(), now):
                 try:
                     self._election.observe(await self._lease.write(self._me), now)
-                except ConflictError:  # another was faster: that one is the seed
+                except ConflictError:  # another agent took it first, and is the seed
                     self._election.observe(await self._lease.read(), now)
         except ApiError as error:
             raise SeedError(str(error)) from error
@@ -44,7 +44,7 @@ class LeaseSeed:
         return self._election.wait_s(now)
 
     async def leave(self) -> None:
-        """Give the Lease up, so that the next one need not wait until it runs out."""
+        """Release the Lease, so that the next holder need not wait for it to expire."""
         try:
             if self._election.mine and (await self._lease.read()).holder == self._me:
                 await self._lease.write("")
@@ -53,7 +53,7 @@ class LeaseSeed:
 
 
 def _addresses(holder: str) -> Sequence[str]:
-    """The holder, if it is an agent's address: anybody who may write the Lease can write anything."""
+    """Return the holder as a seed if it is a valid address. Another program may have written anything there."""
     try:
         return tuple(seed for seed in read_addresses(holder) if seed == holder)  # agents always write their port
     except ValueError:

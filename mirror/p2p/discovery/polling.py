@@ -1,4 +1,4 @@
-"""What seeds have in common that have to be asked for."""
+"""The interface of seed sources that have to be polled, which are HTTP lists and Leases."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ ASK_S: Final = RENEW_S
 
 
 class SeedError(Exception):
-    """A page or a Lease does not tell the seeds; what it told before still counts. Says why."""
+    """A source could not be polled, and its previous seeds remain valid. The message gives the reason."""
 
 
 class Asked(Protocol):
-    """Seeds that have to be asked for."""
+    """A source of seeds that has to be polled."""
 
     seeds: Sequence[str]
-    """What it said last, as `host:port`."""
+    """The result of the last successful poll, as `host:port`."""
 
     @property
     def must(self) -> bool:
-        """Whether this agent has to ask, whoever else does."""
+        """Whether this agent must poll even if other members do."""
         ...
 
     async def ask(self, now: float) -> float:
-        """Bring `seeds` up to date; returns how long the answer is good for, in seconds. Raises `SeedError`."""
+        """Update `seeds`, and return the seconds until the next poll. Raises `SeedError`."""
         ...
 
     async def leave(self) -> None:
-        """The agent stops. Raises `SeedError`."""
+        """Release what this agent holds, because it is stopping. Raises `SeedError`."""
         ...

@@ -1,7 +1,7 @@
-"""One gossip node in a process of its own, told by a socket what to do; the other side is `processes`.
+"""Runs one gossip node in its own process, controlled over a socket by `processes`.
 
-It begins at once. A line `state` is answered by a line of JSON, `add WORD` adds a key. When the other side closes the
-socket, or on SIGTERM, it leaves.
+The node starts immediately. The command `state` returns a line of JSON, and `add WORD` adds a key. The node leaves when
+the socket is closed, or on SIGTERM.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def state(node: Node) -> dict[str, Any]:
-    """Whom it sees, how many pairs of those it holds, and a hash that two nodes share that know the same."""
+    """Return the node's members, their number of pairs, and a hash that is equal on nodes that have converged."""
     known = sorted([node.me.name, *(member.name for member in node.members())])
     held = node._replica.set
     stands = [(name, repr(held.at(name)), held.audit(name)) for name in known]
@@ -36,8 +36,8 @@ def state(node: Node) -> dict[str, Any]:
     }
 
 
-async def obey(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Do as the lines say, until they end."""
+async def execute_commands(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Execute commands until the socket is closed."""
     while line := await reader.readline():
         command, _, word = line.decode().strip().partition(" ")
         if command == "state":
@@ -47,19 +47,19 @@ async def obey(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamW
             node.add(word.encode())
 
 
-async def main(settings: dict[str, Any], told: socket.socket) -> None:
-    """Run the node; an internal failure of it ends the process."""
+async def main(settings: dict[str, Any], control: socket.socket) -> None:
+    """Run the node. A failure of the node ends the process."""
     keys = settings.pop("keys")
     epoch_file, secret = Path(settings.pop("epoch_file")), ClusterSecret(settings.pop("secret").encode())
     node = Node(Config(**settings, epoch_file=epoch_file, secret=secret))
     for key in keys:
         node.add(key.encode())
-    reader, writer = await asyncio.open_connection(sock=told)
+    reader, writer = await asyncio.open_connection(sock=control)
     async with node:
-        obeying = asyncio.create_task(obey(node, reader, writer))
+        commands = asyncio.create_task(execute_commands(node, reader, writer))
         running = asyncio.create_task(node.run())
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, obeying.cancel)
-        await asyncio.wait([obeying, running], return_when=asyncio.FIRST_COMPLETED)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, commands.cancel)
+        await asyncio.wait([commands, running], return_when=asyncio.FIRST_COMPLETED)
         if running.done():
             running.result()
         running.cancel()
@@ -67,5 +67,5 @@ async def main(settings: dict[str, Any], told: socket.socket) -> None:
 
 
 def run(settings: dict[str, Any], connection: Connection) -> None:
-    """Be the node, in a process that was forked for it."""
+    """The entry point of the forked process."""
     asyncio.run(main(settings, socket.socket(fileno=connection.fileno())))

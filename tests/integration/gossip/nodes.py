@@ -1,4 +1,4 @@
-"""Nodes on loopback for tests: their settings, a cluster of them, waiting for what they come to know, and strangers."""
+"""Helpers for tests with nodes on loopback: settings, a running cluster, and raw ZeroMQ clients."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OTHER_SECRET = ClusterSecret(b"another secret, also of more than thirty-two byte
 
 
 def configs(count: int, secret: ClusterSecret | None = None, cluster: str = "test") -> list[Config]:
-    """Settings of nodes that all have the first as their seed."""
+    """Return settings for nodes that all use the first one as their seed."""
     ports = free_ports(2 * count)
     return [
         Config(
@@ -40,7 +40,7 @@ def configs(count: int, secret: ClusterSecret | None = None, cluster: str = "tes
 
 @asynccontextmanager
 async def cluster(settings: list[Config]) -> AsyncIterator[list[Node]]:
-    """Running nodes that have all met; an internal failure of one fails the test."""
+    """Run nodes, and wait until all know each other. A failure of a node fails the test."""
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(config)) for config in settings]
         runs = [asyncio.create_task(node.run()) for node in nodes]
@@ -53,7 +53,7 @@ async def cluster(settings: list[Config]) -> AsyncIterator[list[Node]]:
 
 
 def listens_to(node: Node, name: str) -> bool:
-    """Whether a member's publications reach a node. Until then the node would miss that member's farewell."""
+    """Return whether a member's publications reach a node. Until they do, the node would miss its leave message."""
     link = node._replica.membership.linked.get(name)
     return link is not None and link.sequence > 0
 
@@ -64,7 +64,7 @@ def names(node: Node, key: bytes) -> list[str]:
 
 @asynccontextmanager
 async def stranger(kind: int, port: int, keys: tuple[bytes, bytes, bytes] | None) -> AsyncIterator[zmq.asyncio.Socket]:
-    """A socket connected to a node; `keys` are the server's public key and the stranger's own two."""
+    """Connect a raw socket to a node. `keys` are the server's public key and the client's key pair."""
     context = zmq.asyncio.Context()
     client = context.socket(kind)
     client.linger = 0

@@ -1,8 +1,7 @@
-"""A gossip cluster of real processes on loopback, with CURVE: started, killed, frozen, asked what each one knows.
+"""A gossip cluster of real processes on loopback, with CURVE, that tests can start, kill, freeze and query.
 
-The processes are forked by one that has imported everything (`multiprocessing`'s fork server). Each has its own
-sockets, threads and memory from then on, as if it had been started by itself, without the half second of CPU that this
-takes.
+The processes come from `multiprocessing`'s fork server, which has already imported everything. Each has its own
+sockets, threads and memory, but saves the half second of CPU that a fresh interpreter takes.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class MemberProcess:
         return self.process.pid
 
     async def start(self) -> None:
-        """Let the node begin."""
+        """Start the node's process."""
         assert self.process is None
         ours, theirs = _FORKS.Pipe()
         with ours, theirs:
@@ -94,7 +93,7 @@ class MemberProcess:
         self.writer.write(f"add {key}\n".encode())
 
     async def state(self) -> dict[str, Any]:
-        """What the node knows."""
+        """Query the node's state."""
         assert self.writer is not None
         async with self.lock, asyncio.timeout(ANSWER_S):
             self.writer.write(b"state\n")
@@ -115,14 +114,14 @@ class MemberProcess:
 
 @dataclass
 class Processes:
-    """The cluster."""
+    """A cluster of member processes."""
 
     members: list[MemberProcess]
 
     @classmethod
     @asynccontextmanager
     async def of(cls, count: int, keys: int, directory: Path) -> AsyncIterator[Processes]:
-        """So many nodes of so many keys each, none of them started; at the end all are killed."""
+        """Create `count` nodes with `keys` keys each, without starting them. All are killed at the end."""
         ports = free_ports(2 * count)
         seeds = [f"127.0.0.1:{port}" for port in ports[1 : 2 * SEEDS : 2]]
         members = [
@@ -152,7 +151,7 @@ class Processes:
         await asyncio.gather(*(each.stop(number) for each in members))
 
     async def converged(self, asked: list[MemberProcess], within_s: float) -> float:
-        """Wait until those asked see each other and nobody else, and know the same; returns the seconds it took."""
+        """Wait until these nodes see exactly each other and have the same state. Return the seconds that it took."""
         started = time.monotonic()
         names = sorted(each.name for each in asked)
         while True:

@@ -1,4 +1,4 @@
-"""IPv4, IPv6 and both on one socket."""
+"""Nodes join over IPv4, over IPv6, and over a socket that accepts both."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopb
 
 
 def settings(addresses: list[tuple[str, str]], secret: ClusterSecret | None) -> list[Config]:
-    """Nodes with these bind and advertised addresses; the first is the seed of all."""
+    """Return settings with these bind and advertised addresses. The first node is the seed."""
     bare = configs(len(addresses), secret)
     host = f"[{addresses[0][1]}]" if ":" in addresses[0][1] else addresses[0][1]
     return [
@@ -48,7 +48,7 @@ def settings(addresses: list[tuple[str, str]], secret: ClusterSecret | None) -> 
         pytest.param([("::", "::ffff:127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")], id="a mapped address"),
     ],
 )
-async def test_nodes_of_either_family_and_of_both_meet(addresses: list[tuple[str, str]]) -> None:
+async def test_nodes_on_ipv4_ipv6_and_both_join_each_other(addresses: list[tuple[str, str]]) -> None:
     async with cluster(settings(addresses, SECRET)) as nodes:
         for node in nodes:
             node.add(b"key")
@@ -59,7 +59,7 @@ async def test_nodes_of_either_family_and_of_both_meet(addresses: list[tuple[str
 
 
 @ipv6
-async def test_without_a_secret_nodes_meet_on_either_loopback() -> None:
+async def test_nodes_without_a_secret_join_on_the_ipv6_loopback() -> None:
     async with cluster(settings([("::1", "::1"), ("::1", "::1")], None)) as (one, two):
         one.add(b"key")
         await until(lambda: names(two, b"key") == [one.me.name])

@@ -22,10 +22,10 @@ NOBODY = "127.0.0.254"
         (("fd00::1",), ("10.0.0.2", "fd00::2"), "fd00::2"),
         (("10.0.0.1",), ("fd00::2", "10.0.0.2"), "10.0.0.2"),
         (("fd00::1", "10.0.0.1"), ("10.0.0.2", "fd00::2"), "10.0.0.2"),
-        (("fd00::1",), ("10.0.0.2",), "10.0.0.2"),  # there is no other: a network may translate
+        (("fd00::1",), ("10.0.0.2",), "10.0.0.2"),  # the only address, which may work through NAT64
     ],
 )
-def test_an_address_of_a_kind_that_the_node_has_itself_is_used(
+def test_a_node_prefers_an_address_of_its_own_ip_family(
     mine: tuple[str, ...], theirs: tuple[str, ...], used: str
 ) -> None:
     def member(name: str, addresses: tuple[str, ...]) -> object:
@@ -36,10 +36,10 @@ def test_an_address_of_a_kind_that_the_node_has_itself_is_used(
     assert member("they", theirs).address_for(member("me", mine)) == used  # type: ignore[attr-defined]
 
 
-async def test_a_node_with_ipv6_alone_meets_one_that_advertises_ipv4_first() -> None:
+async def test_an_ipv6_only_node_joins_one_that_advertises_ipv4_first() -> None:
     both, six = configs(2)
     seeds = (f"[::1]:{both.router_port}",)
-    # Nobody listens at its IPv4 address, so they meet by IPv6 or not at all.
+    # Nothing listens at its IPv4 address, so the nodes can connect only over IPv6.
     both = replace(both, bind_address="::1", advertise_address=NOBODY, attributes={OTHER_ADDRESS: "::1"}, seeds=())
     six = replace(six, bind_address="::1", advertise_address="::1", seeds=seeds)
     async with Node(both) as first, Node(six) as second:

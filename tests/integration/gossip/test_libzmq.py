@@ -1,4 +1,4 @@
-"""A defect of libzmq that the product avoids: should it be gone one day, these tests tell."""
+"""Reproduces a bug in libzmq that gossip works around. The test fails once the bug is fixed."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 import zmq
 
 TRY_S = 90
-"""The process ends after 1 to 15 s where it is quick; it is given up after this time."""
+"""How long the reproducer runs. On a fast machine it aborts after 1 to 15 s."""
 TRIES = 2
 EXIT_S = 15
 
-# A reader of one message at a time with a finite limit, slower than the heartbeats' timeout, and a flood from the other
-# side. libzmq issues 3937, 4229 and 4767.
+# A subscriber with a finite receive limit reads more slowly than the heartbeat timeout, while the publisher floods it.
+# See libzmq issues 3937, 4229 and 4767.
 SCRIPT = f"""
 import os, threading, time, zmq
 context = zmq.Context()
@@ -46,8 +46,7 @@ os._exit(0)
 
 @pytest.mark.skipif(zmq.zmq_version_info() < (4, 3, 5), reason="the defect is known in 4.3.5")
 async def test_libzmq_still_aborts_on_heartbeats_to_a_slow_reader() -> None:
-    """While this passes, ZMTP heartbeats must stay off (`gossip.network.transport`). If it fails, they have become
-    possible."""
+    """ZMTP heartbeats must stay off while this test passes (`gossip.network.transport`)."""
     processes = [
         await asyncio.create_subprocess_exec(sys.executable, "-c", SCRIPT, stderr=asyncio.subprocess.DEVNULL)
         for _ in range(TRIES)

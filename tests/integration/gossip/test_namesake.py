@@ -1,4 +1,4 @@
-"""Two nodes of one name on real sockets."""
+"""Two nodes with the same name, on real sockets."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.integration.gossip.nodes import WAIT_S, configs
 from tests.waiting import until
 
 
-async def test_of_two_nodes_of_one_name_one_stops_with_an_error_and_the_other_stays() -> None:
+async def test_one_of_two_nodes_with_the_same_name_fails_and_the_other_continues() -> None:
     seed, first, second = configs(3)
     second = replace(second, name=first.name)
     async with Node(seed) as node, Node(first) as one, Node(second) as other:

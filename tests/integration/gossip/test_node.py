@@ -1,4 +1,4 @@
-"""Nodes on real sockets: joining, changes, leaving."""
+"""Nodes on real sockets join, replicate changes and leave."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_a_large_change_arrives_whole() -> None:
         assert two.gauges().keys == len(keys)
 
 
-async def test_what_changes_while_a_large_node_starts_is_seen_by_all_and_the_loop_goes_on() -> None:
+async def test_changes_while_a_large_node_starts_are_replicated_and_the_loop_is_not_blocked() -> None:
     first, second = configs(2, SECRET)
     large = Node(second)
     keys = [b"%064d" % number for number in range(20_000)]
@@ -152,13 +152,13 @@ async def test_each_start_takes_a_higher_epoch(tmp_path: Path) -> None:
     assert counters == [1, 2, 3]
 
 
-async def test_a_node_that_is_back_sends_what_changed_and_not_the_rest(tmp_path: Path) -> None:
+async def test_a_restarted_node_sends_only_the_changed_keys(tmp_path: Path) -> None:
     ours, theirs = configs(2)
     theirs = replace(theirs, epoch_file=tmp_path / "epoch")
     keys = [b"%033d" % number for number in range(3000)]
 
     async def cost(held: list[bytes]) -> int:
-        """What it costs the node that stays when the other one starts with these keys, and leaves."""
+        """Return the bytes that the staying node receives while the other starts with these keys and leaves."""
         before, other = staying.counters.bytes_in, Node(theirs)
         for key in held:
             other.add(key)
@@ -197,7 +197,7 @@ async def test_an_internal_failure_is_raised_by_run(
             await asyncio.wait_for(node.run(), WAIT_S)
 
 
-async def test_a_machine_that_slept_for_days_forgets_what_it_knew_and_joins_anew(
+async def test_a_node_that_slept_for_days_forgets_all_members_and_joins_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with cluster(configs(2)) as (node, other):
@@ -218,7 +218,7 @@ async def test_a_machine_that_slept_for_days_forgets_what_it_knew_and_joins_anew
         await until(lambda: names(node, b"key") == ["node1"])
 
 
-async def test_a_member_in_a_process_of_its_own_may_be_killed_and_come_back(tmp_path: Path) -> None:
+async def test_a_killed_process_is_ranked_last_and_returns_without_resending_its_keys(tmp_path: Path) -> None:
     ours, theirs = configs(2, SECRET)
     script = f"""
 import asyncio
@@ -246,7 +246,7 @@ asyncio.run(main())
             try:
                 await until(lambda: names(node, b"key99") == ["node1"] and node.gauges().members_normal == 1)
                 await until(lambda life=life: node.counters.rebases == life)  # type: ignore[misc]
-                # Its end is noticed at once by who listens to it; it may have been known by its requests alone.
+                # Only a subscriber notices its end at once, and so far it may be known only from its requests.
                 await until(lambda: listens_to(node, "node1"))
                 epochs.append(node.holders(b"key99")[0].epoch.counter)
             finally:
@@ -261,13 +261,13 @@ asyncio.run(main())
         run.cancel()
 
 
-async def test_an_application_asks_that_of_another_member() -> None:
+async def test_an_application_sends_requests_to_another_member() -> None:
     async with cluster(configs(3, SECRET)) as (one, two, three):
         two.answer_with(lambda name, payload: f"{name} says {payload.decode()}".encode())
         three.answer_with(lambda _name, payload: bytes([payload[0]]) if payload else payload[1:] + bytes([999]))
         assert await one.ask("node1", b"hello", WAIT_S) == b"node0 says hello"
         assert await two.ask("node1", b"me", WAIT_S) == b"node1 says me", "a node may ask itself"
-        # Of what waits for a connection to be made some is dropped.
+        # Open the connection first, because only a limited number of messages can wait for it.
         assert await one.ask("node2", b"!", WAIT_S) == b"!"
         answers = await asyncio.gather(*(one.ask("node2", bytes([number]), WAIT_S) for number in range(100)))
         assert answers == [bytes([number]) for number in range(100)]
@@ -279,7 +279,7 @@ async def test_an_application_asks_that_of_another_member() -> None:
             await one.ask("node9", b"", 0.2)
 
 
-async def test_an_answer_that_nobody_waits_for_is_dropped() -> None:
+async def test_a_late_response_is_dropped() -> None:
     async with cluster(configs(2, SECRET)) as (one, two):
 
         def answer(_name: str, _payload: bytes) -> bytes:

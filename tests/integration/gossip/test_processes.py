@@ -1,4 +1,4 @@
-"""Nodes that are processes: joining, being killed, being frozen, and all starting again at once."""
+"""Nodes in separate processes converge after joins, kills, freezes and a restart of all."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 NODES = 8
 KEYS = 50
 CRASH_S = 10.0
-"""Within this time a crashed node is gone everywhere (DESIGN's promise)."""
+"""The promised time until a crashed node is hidden everywhere."""
 FREEZE_S = 13.0
-"""The same for one that is frozen, or lost power."""
+"""The promised time until a node that is frozen or lost power is hidden everywhere."""
 MEET_S = 5.0
 
 
-async def test_eight_processes_find_together_after_kills_freezes_and_a_restart_of_all(tmp_path: Path) -> None:
+async def test_eight_processes_converge_after_kills_freezes_and_a_restart_of_all(tmp_path: Path) -> None:
     async with Processes.of(NODES, KEYS, tmp_path) as cluster:
         everybody = cluster.members
         await cluster.start(everybody)
@@ -31,7 +31,7 @@ async def test_eight_processes_find_together_after_kills_freezes_and_a_restart_o
         await cluster.converged(everybody, MEET_S)
         assert (await everybody[0].state())["pairs"] == NODES * (KEYS + 1)
 
-        # One is killed and one frozen at the same time; the rest goes on.
+        # One is killed and one is frozen at the same time. The others continue.
         killed, frozen, *rest = everybody
         await killed.stop(signal.SIGKILL)
         frozen.freeze()
@@ -40,7 +40,7 @@ async def test_eight_processes_find_together_after_kills_freezes_and_a_restart_o
         await killed.start()
         await cluster.converged(everybody, MEET_S)
 
-        # Without leaving, and without having time to: everybody at once.
+        # All are killed at once, so none announces that it leaves.
         await cluster.stop(everybody, signal.SIGKILL)
         await cluster.start(everybody)
         await cluster.converged(everybody, MEET_S)

@@ -1,4 +1,4 @@
-"""A cluster changes its secret while it runs."""
+"""A running cluster rotates its secret."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ MEET_S = 5.0
 
 
 class Rolling:
-    """Nodes that are restarted one after another, each holding the key of its own name.
+    """Nodes in a rolling restart. Each holds its own name as a key.
 
-    A watcher looks all the time whether every node that has joined still sees every other.
+    A background task continuously checks that all running nodes see each other.
     """
 
     def __init__(self, settings: list[Config]) -> None:
@@ -38,7 +38,7 @@ class Rolling:
 
     @asynccontextmanager
     async def running(self, secret: ClusterSecret) -> AsyncIterator[None]:
-        """Start all nodes; at the end stop them. Fails when a node was hidden, or failed."""
+        """Run all nodes inside the context. Fails if a running node is ever hidden."""
         self._joined = {config.name: await self._enter(config, secret) for config in self._settings}
         await until(self._all_met, MEET_S)
         watcher = asyncio.create_task(self._watch())
@@ -50,7 +50,7 @@ class Rolling:
             await self._started.aclose()
 
     async def restart_all_with(self, secret: ClusterSecret) -> None:
-        """Restart the nodes one after another, each when the one before is among the others again."""
+        """Restart the nodes one by one, each after the previous one has rejoined."""
         for config in self._settings:
             _, stack = self._joined.pop(config.name)
             await stack.aclose()
@@ -69,7 +69,7 @@ class Rolling:
         return node, stack
 
     def _met(self, node: Node, others: list[Node]) -> bool:
-        """Whether a node and the others see each other and each other's keys."""
+        """Return whether a node and the others see each other's keys."""
         pairs = [(node, other) for other in others] + [(other, node) for other in others]
         return all(names(one, other.me.name.encode()) == [other.me.name] for one, other in pairs)
 
@@ -84,7 +84,7 @@ class Rolling:
 
 
 def settings() -> list[Config]:
-    """Three nodes, each of which may join through any of them."""
+    """Return settings for three nodes that all have each other as seeds."""
     three = configs(3)
     seeds = tuple(f"127.0.0.1:{config.router_port}" for config in three)
     return [replace(config, seeds=seeds) for config in three]
@@ -97,14 +97,14 @@ async def test_a_cluster_changes_its_secret_and_no_running_member_is_ever_hidden
         await rolling.restart_all_with(NEW)
 
 
-async def test_a_change_of_the_secret_can_be_taken_back_on_the_way() -> None:
+async def test_a_rotation_can_be_rolled_back_halfway() -> None:
     rolling = Rolling(settings())
     async with rolling.running(BOTH):
         await rolling.restart_all_with(BOTH_OLD_FIRST)
         await rolling.restart_all_with(OLD)
 
 
-async def test_who_has_only_the_old_secret_stays_out_when_the_change_is_over() -> None:
+async def test_a_node_with_only_the_old_secret_is_refused_after_the_rotation() -> None:
     ours, theirs = configs(2)
     async with Node(replace(ours, secret=NEW)) as node, Node(replace(theirs, secret=OLD)) as outsider:
         await until(lambda: node.counters.refused_connections > 0)
@@ -114,7 +114,7 @@ async def test_who_has_only_the_old_secret_stays_out_when_the_change_is_over() -
 
 
 @pytest.mark.parametrize("other", ["the first release, with the same file", "a clean file"])
-async def test_a_byte_order_mark_in_the_secret_file_parts_no_nodes(tmp_path: Path, other: str) -> None:
+async def test_a_byte_order_mark_in_the_secret_file_does_not_split_the_cluster(tmp_path: Path, other: str) -> None:
     marked = tmp_path / "secret"
     marked.write_bytes(b"\xef\xbb\xbf" + OLD_TEXT + b"\n")
     theirs = OLD if other == "a clean file" else ClusterSecret(marked.read_bytes())

@@ -1,4 +1,4 @@
-"""Nodes that join through seeds that are found while they run."""
+"""Nodes join through seeds that are discovered at run time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.serving import answering, scripted
 from tests.waiting import until
 
 
-async def test_nodes_meet_through_a_page_and_stay_together_when_their_seed_is_gone() -> None:
+async def test_nodes_join_through_an_http_seed_list_and_stay_together_after_the_seed_leaves() -> None:
     first, *others = (replace(config, seeds=()) for config in configs(3))
     body = f"{first.advertise_address}:{first.router_port}\n".encode()
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
@@ -35,7 +35,7 @@ async def test_nodes_meet_through_a_page_and_stay_together_when_their_seed_is_go
             assert all(len(node.members()) == 1 for node in nodes)
 
 
-async def test_a_node_asks_anew_for_its_seeds_at_each_attempt() -> None:
+async def test_a_node_calls_more_seeds_at_each_attempt() -> None:
     first, second = (replace(config, seeds=()) for config in configs(2))
     seeds: list[str] = []
     async with Node(first) as one, Node(second, more_seeds=lambda: seeds) as two:

@@ -1,4 +1,4 @@
-"""The options of the sockets in use: as libzmq says them, and as the kernel's connections have them."""
+"""The socket options take effect, both in libzmq and on the kernel's connections."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ OPTIONS = {
         zmq.MAXMSGSIZE: 4 * MIB,
     },
 }
-"""What `gossip.network.transport` promises of each, in milliseconds, seconds (keep-alive), messages and bytes."""
+"""The expected options of each socket, in milliseconds, seconds (keep-alive), messages and bytes."""
 
 
 class Ends:
-    """A node that listens to another and asked it something."""
+    """A server transport, and a client that subscribes to it and has sent it a request."""
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
@@ -111,7 +111,7 @@ async def test_each_socket_has_its_options() -> None:
 
 @pytest.mark.parametrize(("port", "timeout_ms"), [(0, {10_000}), (1, {10_000, 5_000})], ids=["publisher", "router"])
 async def test_the_connections_were_made_with_the_options(port: int, timeout_ms: set[int]) -> None:
-    """What is set after bind or connect would reach the socket and not its connections."""
+    """An option that is set after bind or connect would show on the socket, but not on its connections."""
     async with AsyncExitStack() as stack:
         ends = Ends()
         await ends.connect(stack)
@@ -122,13 +122,15 @@ async def test_the_connections_were_made_with_the_options(port: int, timeout_ms:
 
 
 def connections(port: int) -> Iterator[tuple[tuple[int, int, int, int], int]]:
-    """Of this process's TCP connections from or to that port: keep-alive (on, idle s, interval s, count), and how long
-    what was sent may stay without an acknowledgement, in ms."""
+    """Yield the keep-alive options and the user timeout of this process's TCP connections from or to a port.
+
+    The keep-alive options are (enabled, idle s, interval s, count), and the timeout is in ms.
+    """
     tcp = socket.IPPROTO_TCP
     for entry in list(Path("/proc/self/fd").iterdir()):
         try:
             copy = os.dup(int(entry.name))
-        except OSError:  # that of the listing itself
+        except OSError:  # the descriptor of the directory listing itself
             continue
         if not stat.S_ISSOCK(os.fstat(copy).st_mode):
             os.close(copy)
@@ -138,7 +140,7 @@ def connections(port: int) -> Iterator[tuple[tuple[int, int, int, int], int]]:
                 continue
             try:
                 ports = {found.getsockname()[1], found.getpeername()[1]}
-            except OSError:  # it listens
+            except OSError:  # a listening socket
                 continue
             if port in ports:
                 on = found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

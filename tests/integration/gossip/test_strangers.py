@@ -1,4 +1,4 @@
-"""What those get who are no members, and members that talk nonsense: counted drops, and nothing else."""
+"""Clients without the secret are refused, and invalid messages are counted and dropped."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def test_a_client_without_the_clusters_key_is_refused() -> None:
                 stranger(zmq.SUB, node.config.publish_port, keys) as listener,
             ):
                 listener.subscribe(b"")
-                # libzmq may have given up already on a connection that was refused.
+                # libzmq may already have given up on the refused connection.
                 with suppress(zmq.Again):
                     await asker.send_multipart(join, zmq.NOBLOCK)
                 await until(lambda node=node: node.counters.refused_connections >= 2)  # type: ignore[misc]
@@ -38,8 +38,8 @@ async def test_a_client_without_the_clusters_key_is_refused() -> None:
             assert node.counters.messages_in == 0
 
 
-async def test_a_client_with_the_clusters_key_is_let_in() -> None:
-    """The counterpart that shows that the test above tests the keys."""
+async def test_a_client_with_the_clusters_key_is_accepted() -> None:
+    """The control for the test above, which shows that the keys caused the refusal."""
     async with cluster(configs(1, SECRET)) as [node]:
         sender = Sender("asker", Epoch(1, 1))
         async with (
@@ -52,7 +52,7 @@ async def test_a_client_with_the_clusters_key_is_let_in() -> None:
             await until(lambda: node.counters.messages_in == 1)
 
 
-async def test_nodes_of_another_secret_or_of_none_do_not_meet() -> None:
+async def test_nodes_with_another_secret_or_none_do_not_join() -> None:
     ours, theirs = configs(2, SECRET)
     for secret in (OTHER_SECRET, None):
         other = Config(
@@ -70,7 +70,7 @@ async def test_nodes_of_another_secret_or_of_none_do_not_meet() -> None:
             assert outsider.counters.messages_in == 0
 
 
-async def test_what_a_member_said_before_changes_nothing_when_it_is_said_again() -> None:
+async def test_replayed_messages_change_nothing() -> None:
     async with cluster(configs(2, SECRET)) as (node, other):
         recorded: list[list[bytes]] = []
         async with stranger(zmq.SUB, other.config.publish_port, member_keys(SECRET)) as listener:
@@ -96,7 +96,7 @@ async def test_what_a_member_said_before_changes_nothing_when_it_is_said_again()
         assert not node.counters.audit_mismatches
 
 
-async def test_nonsense_is_counted_and_dropped_and_the_node_lives() -> None:
+async def test_invalid_messages_are_counted_and_dropped_and_the_node_keeps_working() -> None:
     async with cluster(configs(2)) as (node, other):
         sender = Sender("asker", Epoch(1, 1))
         good = encode("test", sender, Pull(()))
@@ -126,14 +126,14 @@ async def test_nonsense_is_counted_and_dropped_and_the_node_lives() -> None:
         with socket.create_connection(("127.0.0.1", node.config.router_port)) as plain:
             plain.sendall(os.urandom(4096))
         async with stranger(zmq.DEALER, node.config.router_port, None) as asker:
-            # libzmq itself ends a connection on which a frame is larger than any message may be.
+            # libzmq itself closes a connection whose frame exceeds the message limit.
             await asker.send_multipart([b"R", bytes(MESSAGE_BYTES_MAX + 1)])
             await asyncio.sleep(0.2)
         other.add(b"still alive")
         await until(lambda: names(node, b"still alive") == ["node1"], within_s=2.0)
 
 
-async def test_a_node_tells_whom_it_refuses_and_why() -> None:
+async def test_a_node_reports_whom_it_refuses_and_why() -> None:
     ours, theirs = configs(2, SECRET)
     for secret, cluster_name, reason in (
         (OTHER_SECRET, "test", "127.0.0.1 does not have this cluster's secret"),
@@ -150,11 +150,11 @@ async def test_a_node_tells_whom_it_refuses_and_why() -> None:
         )
         told: list[str] = []
         async with Node(ours, refused=told.append), Node(other):
-            # On a busy machine a refused connection can be closed before its address is read: the next try counts.
+            # On a busy machine a refused connection can close before its address is read. A later one reports it.
             await until(lambda told=told, reason=reason: reason in told, within_s=60.0)  # type: ignore[misc]
 
 
-async def test_a_handshake_that_a_member_abandons_or_delays_is_no_wrong_secret() -> None:
+async def test_an_abandoned_or_slow_handshake_of_a_member_is_not_reported_as_a_wrong_secret() -> None:
     async with cluster(configs(2, SECRET)) as [node, _]:
         for _ in range(3):
             reader, writer = await asyncio.open_connection("127.0.0.1", node.config.router_port)

@@ -1,4 +1,4 @@
-"""Scenarios, reports, and what becomes of them: all but the playing."""
+"""Scenarios, reports and their rendering, without running a simulation."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from gossip.simulated_network import Change
         {"nodes": 1001, "partitions": (Partition(5.0, 10.0, 0.5),)},
     ],
 )
-def test_what_cannot_be_played_is_refused_before_anything_is_done(wrong: dict[str, Any]) -> None:
+def test_an_invalid_scenario_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="must be"):
         Scenario(**wrong)
 
@@ -64,16 +64,16 @@ def test_zones_are_blocks_of_nodes_and_a_roll_out_brings_each_node_an_image_in_h
     assert scenario.rollout_rate * 30 == pytest.approx(12 * 10)
 
 
-def test_large_clusters_are_played_by_the_reduced_model_and_others_by_the_product() -> None:
+def test_large_clusters_use_the_reduced_model_and_others_real_replicas() -> None:
     assert isinstance(begin(Scenario(nodes=1000)), FullRun)
     assert isinstance(begin(Scenario(nodes=1001)), ReducedRun)
 
 
-def test_the_estimate_grows_with_what_is_asked() -> None:
+def test_the_estimate_grows_with_the_scenario() -> None:
     small, large = Scenario(nodes=100), Scenario(nodes=400)
     assert sum(estimate(large)) > 4 * sum(estimate(small))
-    parted = Scenario(nodes=400, partitions=(Partition(20.0, 30.0, 0.5),), duration_s=60.0)
-    assert sum(estimate(parted)) > sum(estimate(replace(parted, partitions=())))
+    partition = Scenario(nodes=400, partitions=(Partition(20.0, 30.0, 0.5),), duration_s=60.0)
+    assert sum(estimate(partition)) > sum(estimate(replace(partition, partitions=())))
     assert len(estimate(small)) == 1 + small.end_s
     assert sum(estimate(Scenario(nodes=10_000))) > sum(estimate(Scenario(nodes=2_000)))
 
@@ -84,7 +84,7 @@ def test_a_quantile_is_a_value_that_was_measured() -> None:
     assert quantile([], 0.5) is None
 
 
-def test_sizes_are_those_of_the_codec_and_a_change_more_costs_its_key_and_little_else() -> None:
+def test_an_addition_costs_its_key_and_little_more() -> None:
     sizes = Sizes("node00000", "zone0")
     assert sizes.news(0, 0) == 0
     assert 33 < sizes.news(2, 0) - sizes.news(1, 0) < 120
@@ -92,33 +92,33 @@ def test_sizes_are_those_of_the_codec_and_a_change_more_costs_its_key_and_little
     assert sizes.compare < sizes.buckets < sizes.versions(1000, 256)
 
 
-def noted() -> Report:
-    """What is noted of three seconds in which something of everything happens."""
+def sample_report() -> Report:
+    """Return the report of three seconds with every kind of measurement."""
     death = Death(1.0, 2, silently=True)
-    parted = Partition(1.0, 1.0, 0.5)
-    scenario = Scenario(nodes=4, rollout_at_s=2.0, rollout_for_s=1.0, deaths=(death,), partitions=(parted,))
+    partition = Partition(1.0, 1.0, 0.5)
+    scenario = Scenario(nodes=4, rollout_at_s=2.0, rollout_for_s=1.0, deaths=(death,), partitions=(partition,))
     record = Record(scenario, "full")
-    fate = Fate(death, ["a", "b"], seen={"a": None, "b": None})
-    record.fates.append(fate)
-    record.scars.append(Scar(parted))
+    outcome = Fate(death, ["a", "b"], seen={"a": None, "b": None})
+    record.fates.append(outcome)
+    record.scars.append(Scar(partition))
     quiet, rolling = Change(0.5), Change(2.5)
     quiet.latencies.extend([0.001, 0.003])
     rolling.latencies.append(0.2)
     for second in (1, 2, 3):
         record.elapsed_s = float(second)
         if second == 2:
-            fate.suspected_at = 1.5
-            fate.look({"a": 1}, 2, 2.0)
+            outcome.suspected_at = 1.5
+            outcome.look({"a": 1}, 2, 2.0)
             record.accused()
         if second == 3:
-            fate.look({"a": 2, "b": 2}, 2, 3.0)
+            outcome.look({"a": 2, "b": 2}, 2, 3.0)
         record.hidden(within=1 if second == 1 else 0, pairs=2 if second < 3 else 0)
         record.second([1000, 3000], 40)
     return record.report([quiet, rolling], [rolling])
 
 
-def test_a_report_tells_what_was_noted() -> None:
-    report = noted()
+def test_a_report_contains_the_recorded_measurements() -> None:
+    report = sample_report()
     assert [(part.when, part.changes, part.max_s, part.missing) for part in report.propagation] == [
         ("quiet", 1, 0.003, 0),
         ("roll-out", 1, 0.2, 1),
@@ -138,7 +138,7 @@ def test_a_report_tells_what_was_noted() -> None:
     assert not report.complete
 
 
-def test_what_did_not_happen_before_the_end_has_no_time() -> None:
+def test_an_event_that_did_not_happen_before_the_end_has_no_time() -> None:
     death = Death(1.0, 1)
     record = Record(Scenario(deaths=(death,), partitions=(Partition(1.0, 5.0, 0.5),)), "full")
     record.fates.append(Fate(death, ["a"], seen={"a": None}))
@@ -151,7 +151,7 @@ def test_what_did_not_happen_before_the_end_has_no_time() -> None:
     assert not report.traffic
 
 
-def test_a_partition_has_healed_when_nobody_is_hidden_any_more_and_what_comes_later_is_not_its_doing() -> None:
+def test_a_partition_heals_when_no_member_is_hidden_and_much_later_failures_do_not_count() -> None:
     record = Record(Scenario(partitions=(Partition(1.0, 1.0, 0.5),)), "full")
     record.scars.append(Scar(record.scenario.partitions[0]))
     for elapsed_s, pairs in ((1.5, 0), (2.0, 0), (4.0, 3), (5.0, 0), (16.0, 0), (18.0, 9), (19.0, 0)):
@@ -161,8 +161,8 @@ def test_a_partition_has_healed_when_nobody_is_hidden_any_more_and_what_comes_la
     assert (healing.healed_s, healing.hidden_within_max) == (3.0, 3)
 
 
-def test_a_report_is_text_json_and_a_picture() -> None:
-    report = noted()
+def test_a_report_renders_as_text_json_and_svg() -> None:
+    report = sample_report()
     text = to_text(report)
     assert "power loss at 1 s" in text
     assert "ENDED EARLY" in text

@@ -48,7 +48,7 @@ VECTORS = [
 
 
 @pytest.mark.parametrize(("material", "salt", "info", "expected"), VECTORS)
-def test_hkdf_gives_what_the_rfc_gives(material: bytes, salt: bytes, info: bytes, expected: str) -> None:
+def test_hkdf_matches_the_vectors_of_the_rfc(material: bytes, salt: bytes, info: bytes, expected: str) -> None:
     output = bytes.fromhex(expected)
     assert hkdf(material, salt, info, len(output)) == output
 
@@ -136,7 +136,7 @@ def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: bytes, w
 @pytest.mark.parametrize(
     ("encoding", "comment"), [("utf-8-sig", "for all nodes"), ("utf-16", "for all nodes"), ("utf-8", "för alla noder")]
 )
-def test_a_file_that_is_not_ascii_keeps_no_node_out_whichever_release_it_runs(
+def test_a_non_ascii_file_accepts_nodes_of_the_first_release_and_nodes_with_a_clean_file(
     tmp_path: Path, encoding: str, comment: str
 ) -> None:
     content = f"# {comment}\r\n{MATERIAL.decode()}\r\n".encode(encoding)
@@ -151,7 +151,7 @@ def test_a_file_that_is_not_ascii_keeps_no_node_out_whichever_release_it_runs(
 
 
 def first_release(content: bytes) -> list[bytes]:
-    """The secrets in a file, as the first release read it; those that it refused are left out."""
+    """Return the secrets in a file as the first release read them, or none if it refused the file."""
     lines = [line.strip() for line in content.split(b"\n")] if content.isascii() else [content]
     materials = [line for line in lines if line]
     return materials if len(materials) <= SECRETS_MAX and all(len(each) >= 32 for each in materials) else []
@@ -165,7 +165,7 @@ def first_release(content: bytes) -> list[bytes]:
         max_size=4,
     )
 )
-def test_a_file_of_the_first_release_means_what_it_meant(lines: list[bytes]) -> None:
+def test_a_file_that_the_first_release_accepted_gives_the_same_keys(lines: list[bytes]) -> None:
     content = b"\n".join(line for line in lines if line != HASHED) or HASHED
     if materials := first_release(content):
         with TemporaryDirectory() as directory:
@@ -180,5 +180,5 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         ClusterSecret.from_file(tmp_path / "nowhere")
 
 
-def test_a_secret_does_not_show_itself() -> None:
+def test_repr_does_not_show_the_secret() -> None:
     assert MATERIAL.decode() not in repr(ClusterSecret(MATERIAL))

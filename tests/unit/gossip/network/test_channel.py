@@ -1,4 +1,4 @@
-"""A socket in the hands of aiozmq, or of what stands in for it."""
+"""A channel handles the calls that aiozmq or its replacement makes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.network.channel import Channel
 
 
 class Transport:
-    """What a channel needs of one to receive."""
+    """The part of a transport that a channel needs to receive."""
 
     paused = False
 

@@ -1,4 +1,4 @@
-"""What a node finds of its keys when it is back, and what it does when there is nothing to find."""
+"""The key file returns a node's keys after a restart, and is ignored if it is missing or damaged."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEYS = [b"a", b"b" * 1024, b"\n", bytes(33)]
 
 
 @pytest.mark.parametrize("keys", [[], KEYS, [b"%033d" % number for number in range(65_536)]], ids=len)
-def test_keys_come_back_for_the_epoch_that_ended_with_them_and_for_no_other(tmp_path: Path, keys: list[bytes]) -> None:
+def test_keys_are_loaded_only_for_the_epoch_that_saved_them(tmp_path: Path, keys: list[bytes]) -> None:
     epoch_file = tmp_path / "epoch"
     save_counter(epoch_file, 7)
     save_keys(epoch_file, 7, keys)
@@ -23,7 +23,7 @@ def test_keys_come_back_for_the_epoch_that_ended_with_them_and_for_no_other(tmp_
     assert epoch_file.read_bytes() == b"7\n", "as former releases wrote and read it"
 
 
-def test_a_damaged_file_is_as_good_as_none(tmp_path: Path) -> None:
+def test_a_damaged_file_is_ignored(tmp_path: Path) -> None:
     epoch_file, path = tmp_path / "epoch", tmp_path / "epoch.keys"
     save_keys(epoch_file, 7, KEYS)
     sound = path.read_bytes()
@@ -34,7 +34,7 @@ def test_a_damaged_file_is_as_good_as_none(tmp_path: Path) -> None:
         assert load_keys(epoch_file, 7) == []
 
 
-def test_a_place_that_cannot_be_written_or_read_is_no_error(tmp_path: Path) -> None:
+def test_a_path_that_cannot_be_written_or_read_raises_no_error(tmp_path: Path) -> None:
     for epoch_file in (None, tmp_path / "missing" / "epoch", Path("/proc/self/epoch")):
         save_keys(epoch_file, 7, KEYS)
         assert load_keys(epoch_file, 7) == []

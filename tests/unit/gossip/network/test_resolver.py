@@ -1,4 +1,4 @@
-"""Looking up host names, also when no DNS server answers."""
+"""Resolving host names, including when no DNS server responds."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def silence(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """A DNS server that does not answer until the event is set: the C library hangs."""
+    """Make `getaddrinfo` hang until the returned event is set, like a DNS server that does not respond."""
     answers = threading.Event()
 
     def hang(*_: object, **__: object) -> list[object]:
@@ -39,7 +39,7 @@ async def test_a_name_and_an_address_are_looked_up() -> None:
 
 
 @pytest.mark.parametrize("host", ["no-such-host.invalid", "a..b", "x" * 64 + ".example"])
-async def test_what_has_no_address_is_an_error_of_the_system(host: str) -> None:
+async def test_a_name_without_an_address_raises_oserror(host: str) -> None:
     with pytest.raises(OSError, match=r".+"):
         await Resolver().look_up(host)
 
@@ -59,7 +59,7 @@ async def test_a_look_up_that_hangs_takes_one_thread_however_often_it_is_tried(s
     assert await names.look_up("seeds.example") == ["10.0.0.1"]
 
 
-def test_a_look_up_that_hangs_does_not_hold_up_the_end_of_the_loop(silence: threading.Event) -> None:
+def test_a_hanging_lookup_does_not_delay_closing_the_event_loop(silence: threading.Event) -> None:
     async def ask() -> None:
         with pytest.raises(TimeoutError):
             await Resolver().look_up("seeds.example")

@@ -17,7 +17,7 @@ def request(*, domain: bytes = DOMAIN, mechanism: bytes = b"CURVE", credentials:
 
 
 @pytest.mark.parametrize("key", ALLOWED, ids=["current", "previous"])
-def test_the_clusters_keys_are_let_in(key: bytes) -> None:
+def test_the_clusters_keys_are_accepted(key: bytes) -> None:
     assert answer(request(credentials=(key,)), ALLOWED) == [b"1.0", b"7", b"200", b"OK", b"member", b""]
 
 
@@ -35,5 +35,5 @@ def test_the_clusters_keys_are_let_in(key: bytes) -> None:
         [b"1.0"],
     ],
 )
-def test_everybody_else_is_refused(frames: list[bytes]) -> None:
+def test_all_other_requests_are_refused(frames: list[bytes]) -> None:
     assert answer(frames, ALLOWED)[2] == b"400"

@@ -1,4 +1,4 @@
-"""The failure detector alone: what it sends and what it finds out, second by second."""
+"""The failure detector on its own: its probes, suspicions and local health over simulated time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EPOCH = Epoch(1, 1)
 
 
 class Bench:
-    """A detector that listens to `linked` and knows `known` besides; time goes by in steps."""
+    """A detector with `linked` neighbours and `known` further members, on a clock that advances in steps."""
 
     def __init__(self, linked: int, known: int = 0) -> None:
         self.membership = Membership(Config("me"), EPOCH)
@@ -33,11 +33,11 @@ class Bench:
         for member in self.members[:linked]:
             self.membership.link(member.name, 0.0)
         self.detector.start(0.0)
-        self.detector._round_at = inf  # the probes of random members are tested by themselves
+        self.detector._round_at = inf  # random probes have their own tests
         self.now = 0.0
 
     def run(self, until: float, *speaking: int) -> list[tuple[float, str, Message]]:
-        """What is sent until then, while these members say something all the time."""
+        """Advance to `until` while the `speaking` members keep sending, and return the messages sent."""
         sent = []
         while self.now < until:
             self.now = round(self.now + 0.05, 2)
@@ -50,7 +50,7 @@ class Bench:
         return sent
 
     def claims(self) -> list[Claim]:
-        """What was found out, and is known from now on."""
+        """Return the detector's new claims, after merging them into the membership."""
         claims, self.detector.claims = self.detector.claims, []
         for claim in claims:
             self.learn(claim)
@@ -64,7 +64,7 @@ class Bench:
         return Claim(replace(self.members[number], status=Status.SUSPECT), accuser)
 
 
-def test_the_silent_are_pinged_then_pinged_by_others_then_suspected() -> None:
+def test_an_unresponsive_neighbour_is_probed_directly_then_indirectly_then_suspected() -> None:
     bench = Bench(linked=2, known=4)
     sent: list[tuple[float, str, Message]] = []
     while not any(isinstance(message, PingRequest) for _, _, message in sent):
@@ -80,7 +80,7 @@ def test_the_silent_are_pinged_then_pinged_by_others_then_suspected() -> None:
     assert bench.claims() == [bench.suspicion(0, "me")]
 
 
-def test_a_sign_of_life_ends_a_probe_and_the_prober_is_the_better_for_it() -> None:
+def test_a_message_from_the_target_ends_a_probe_and_improves_local_health() -> None:
     bench = Bench(linked=2)
     bench.detector.health = 3
     bench.detector.suspect("member0", 0.0)
@@ -104,7 +104,7 @@ def test_a_broken_connection_is_probed_at_once() -> None:
     ("known", "accusers", "expected"),
     [(0, 1, 5.0), (1, 1, 16.0), (1, 2, 5.0), (9, 1, 16.0), (9, 2, 10.5), (9, 3, 7.3), (9, 4, 5.0)],
 )
-def test_the_more_suspect_a_member_the_sooner_it_is_down_and_few_members_are_enough_in_a_small_cluster(
+def test_confirmations_shorten_the_suspicion_timeout_and_a_small_cluster_needs_fewer(
     known: int, accusers: int, expected: float
 ) -> None:
     bench = Bench(linked=1, known=known)
@@ -117,7 +117,7 @@ def test_the_more_suspect_a_member_the_sooner_it_is_down_and_few_members_are_eno
     assert [claim.member for claim in bench.claims()] == [replace(bench.members[0], status=Status.DOWN)]
 
 
-def test_an_early_accuser_takes_nothing_from_the_time_that_a_member_has_when_others_follow() -> None:
+def test_the_shortened_timeout_runs_from_the_first_confirmation() -> None:
     bench = Bench(linked=0, known=9)
     bench.learn(bench.suspicion(0, "member1"))
     bench.run(4.0)
@@ -129,13 +129,13 @@ def test_an_early_accuser_takes_nothing_from_the_time_that_a_member_has_when_oth
     assert [claim.member.status for claim in bench.claims()] == [Status.DOWN]
 
 
-def test_a_suspicion_is_passed_on_once_for_each_accuser_and_not_for_very_many() -> None:
+def test_a_suspicion_is_forwarded_once_for_each_accuser_up_to_the_confirmation_limit() -> None:
     bench = Bench(linked=1, known=9)
     assert [bench.learn(bench.suspicion(0, f"accuser{n}")) for n in (1, 1, 2, 3, 4, 5, 6)] == [
         True, False, True, True, True, False, False]  # fmt: skip
 
 
-def test_a_neighbour_is_accused_after_the_probe_that_its_silence_began_not_after_one_that_chance_did() -> None:
+def test_a_neighbour_is_suspected_only_by_a_probe_that_started_after_it_became_unresponsive() -> None:
     bench = Bench(linked=2)
     bench.run(1.0, 0)
     bench.run(4.4, 1)
@@ -147,7 +147,7 @@ def test_a_neighbour_is_accused_after_the_probe_that_its_silence_began_not_after
     assert bench.claims() == [bench.suspicion(0, "me")]
 
 
-def test_who_refutes_is_suspected_no_more() -> None:
+def test_a_refutation_ends_the_suspicion() -> None:
     bench = Bench(linked=1, known=9)
     bench.learn(bench.suspicion(0, "accuser"))
     bench.learn(Claim(replace(bench.members[0], refutation=1)))
@@ -167,9 +167,7 @@ def test_a_pause_of_this_process_lengthens_all_waits() -> None:
 
 
 @pytest.mark.parametrize(("answers", "health"), [(3, 0), (2, 0), (1, 2)])
-def test_helpers_that_say_nothing_make_the_accuser_doubt_itself_unless_it_is_only_one(
-    answers: int, health: int
-) -> None:
+def test_two_missing_nacks_degrade_local_health_but_one_does_not(answers: int, health: int) -> None:
     bench = Bench(linked=2, known=3)
     bench.detector.suspect("member0", 0.0)
     [number] = [message.number for _, message in bench.detector.sends if isinstance(message, Ping)]
@@ -180,7 +178,7 @@ def test_helpers_that_say_nothing_make_the_accuser_doubt_itself_unless_it_is_onl
     assert bench.detector.health == health
 
 
-def test_whose_helpers_all_say_nothing_accuses_nobody_until_it_can_be_no_worse() -> None:
+def test_a_probe_without_any_nack_raises_no_suspicion_until_local_health_is_at_its_worst() -> None:
     bench = Bench(linked=2, known=3)
     bench.membership.disconnected("member0", 0.0)
     bench.detector.suspect("member0", 0.0)
@@ -193,7 +191,7 @@ def test_whose_helpers_all_say_nothing_accuses_nobody_until_it_can_be_no_worse()
     assert bench.claims() == [bench.suspicion(0, "me")]
 
 
-def test_who_is_in_bad_health_waits_longer_before_it_accuses() -> None:
+def test_degraded_local_health_delays_a_suspicion() -> None:
     bench = Bench(linked=2)
     bench.detector.health = 1
     bench.run(6.9, 1)
@@ -202,7 +200,7 @@ def test_who_is_in_bad_health_waits_longer_before_it_accuses() -> None:
     assert bench.claims() == [bench.suspicion(0, "me")]
 
 
-def test_who_hears_nobody_accuses_only_after_it_blamed_itself() -> None:
+def test_an_isolated_node_suspects_only_after_degrading_its_local_health() -> None:
     bench = Bench(linked=4)
     bench.run(30.0)
     assert bench.claims() == []
@@ -212,13 +210,13 @@ def test_who_hears_nobody_accuses_only_after_it_blamed_itself() -> None:
 
 
 @pytest.mark.parametrize("linked", [1, 2])
-def test_of_two_and_of_three_the_silent_are_accused_at_once(linked: int) -> None:
+def test_in_a_cluster_of_two_or_three_unresponsive_members_are_suspected_without_extra_delay(linked: int) -> None:
     bench = Bench(linked=linked)
     bench.run(5.2)
     assert len(bench.claims()) == linked
 
 
-def test_a_helper_passes_the_answer_on_or_says_that_there_is_none_while_half_of_the_time_is_left() -> None:
+def test_a_relay_forwards_the_ack_or_sends_a_nack_after_half_the_timeout() -> None:
     bench = Bench(linked=3)
     asker, target = bench.members[0], bench.members[1]
     for number in (7, 8):
@@ -234,14 +232,14 @@ def test_a_helper_passes_the_answer_on_or_says_that_there_is_none_while_half_of_
     assert Nack(7) not in nacks
 
 
-def test_a_helper_helps_only_so_many_at_once() -> None:
+def test_the_number_of_concurrent_relayed_pings_is_limited() -> None:
     bench = Bench(linked=3)
     for number in range(RELAYS_MAX + 10):
         bench.detector.asked(PingRequest(bench.members[0], number, bench.members[1]), 0.0)
     assert len(bench.detector.sends) == RELAYS_MAX
 
 
-def test_where_nearly_all_are_gone_the_neighbours_help() -> None:
+def test_neighbours_relay_probes_if_nearly_all_other_members_are_down() -> None:
     bench = Bench(linked=5, known=DRAWN_MAX)
     for member in bench.members[5:]:
         bench.learn(Claim(replace(member, status=Status.DOWN)))
@@ -252,7 +250,7 @@ def test_where_nearly_all_are_gone_the_neighbours_help() -> None:
 
 
 def test_newcomers_are_probed_before_others() -> None:
-    """R4: a ghost that somebody still believes in lives no longer than one detection."""
+    """R4: a stale record of a forgotten member lasts no longer than one failure detection."""
     bench = Bench(linked=3, known=20)
     bench.detector._round_at = 1.0
     bench.detector.newcomer("member22")
@@ -260,7 +258,7 @@ def test_newcomers_are_probed_before_others() -> None:
     assert pings[0] == "member22"
 
 
-def test_each_is_probed_once_in_a_round_of_all_in_an_order_of_chance() -> None:
+def test_each_round_probes_every_member_once_in_random_order() -> None:
     bench = Bench(linked=3, known=20)
     bench.detector._round_at = 1.0
     everybody = range(len(bench.members))
@@ -271,7 +269,7 @@ def test_each_is_probed_once_in_a_round_of_all_in_an_order_of_chance() -> None:
     assert names != first != second
 
 
-def test_a_round_is_not_spent_on_one_that_is_gone() -> None:
+def test_the_periodic_probe_skips_down_members() -> None:
     bench = Bench(linked=3, known=20)
     for number in range(3, 22):
         bench.detector.newcomer(f"member{number}")
@@ -283,14 +281,16 @@ def test_a_round_is_not_spent_on_one_that_is_gone() -> None:
 
 
 @pytest.mark.parametrize(("known", "least", "most"), [(1, 5, 8), (20, 2, 3)])
-def test_one_that_is_down_is_pinged_now_and_then_and_more_often_by_few(known: int, least: int, most: int) -> None:
+def test_a_down_member_is_pinged_periodically_and_more_often_in_a_small_cluster(
+    known: int, least: int, most: int
+) -> None:
     bench = Bench(linked=3, known=known)
     bench.membership.learn(replace(bench.members[3], status=Status.DOWN), 0.0)
     pings = [name for _, name, message in bench.run(25.0, 0, 1, 2) if isinstance(message, Ping)]
     assert least <= pings.count("member3") <= most
 
 
-def test_helpers_that_are_silent_themselves_say_nothing_about_the_one_that_asked_them() -> None:
+def test_missing_nacks_from_unresponsive_relays_do_not_degrade_local_health() -> None:
     bench = Bench(linked=2, known=0)
     bench.run(6.0)
     assert [claim.member.name for claim in bench.claims()] == ["member0", "member1"]

@@ -1,4 +1,4 @@
-"""Whom to ask for what is missing, and for how much of it."""
+"""`Gaps` decides which member to pull from, and whether to pull a delta or a snapshot."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.state.or_set import BOTTOM, Epoch, ORSet, Snapshot
 EPOCH = Epoch(1, 1)
 
 
-def test_who_cannot_get_there_from_what_it_holds_asks_for_the_whole_set() -> None:
+def test_a_gap_that_needs_the_whole_set_is_pulled_from_version_zero() -> None:
     kept, held = Gaps(random.Random(1)), ORSet("me", EPOCH, lambda _: None)
     held.apply(Snapshot("ann", EPOCH, 1, ((1, b"key"),)))
     kept.want("ann", EPOCH, 2, "bob", 0.0)
@@ -19,7 +19,7 @@ def test_who_cannot_get_there_from_what_it_holds_asks_for_the_whole_set() -> Non
     assert kept.due(held, ["bob"], 3.0) == {"ann": [("ann", EPOCH, 0)]}
 
 
-def test_whole_sets_wait_while_an_answer_is_coming_in_and_small_changes_do_not() -> None:
+def test_pulls_of_whole_sets_wait_for_a_running_transfer_but_deltas_do_not() -> None:
     wanted, held = Gaps(random.Random(1)), ORSet("me", EPOCH, lambda _: None)
     held.apply(Snapshot("ann", EPOCH, 1, ((1, b"key"),)))
     wanted.want("ann", EPOCH, 2, "bob", 0.0)
@@ -28,7 +28,7 @@ def test_whole_sets_wait_while_an_answer_is_coming_in_and_small_changes_do_not()
     assert wanted.due(held, ["bob"], 1.5) == {"bob": [("cyd", BOTTOM, 0)]}
 
 
-def test_when_one_is_too_busy_to_answer_the_next_who_showed_the_gap_is_asked_and_then_the_owner() -> None:
+def test_after_busy_the_next_member_that_revealed_the_gap_is_asked_and_then_the_owner() -> None:
     wanted, held = Gaps(random.Random(1)), ORSet("me", EPOCH, lambda _: None)
     members = ["ann", "bob", "cyd", "dan"]
     wanted.want("ann", EPOCH, 2, "bob", 0.0)

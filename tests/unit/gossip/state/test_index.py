@@ -1,4 +1,4 @@
-"""The inverted index against a plain dict of sets."""
+"""The inverted index, compared with a plain dict of sets."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_an_unknown_key_has_no_holders() -> None:
 
 
 @pytest.mark.parametrize(("members", "keys_each", "keys"), [(3, 1000, 3000), (20, 200, 2000), (100, 100, 500)])
-def test_what_the_index_says_it_takes_is_about_what_it_takes(members: int, keys_each: int, keys: int) -> None:
+def test_the_memory_estimate_is_close_to_the_measured_memory(members: int, keys_each: int, keys: int) -> None:
     rng = random.Random(1)
     tracemalloc.start()
     known = [rng.randbytes(33) for _ in range(keys)]
@@ -73,7 +73,7 @@ def test_what_the_index_says_it_takes_is_about_what_it_takes(members: int, keys_
     assert 0.6 < held.index.bytes_about / taken < 1.4
 
 
-def test_ids_of_keys_that_went_while_they_were_read_are_freed_some_at_a_time() -> None:
+def test_ids_of_keys_removed_while_pinned_are_freed_in_steps() -> None:
     index = Index(group_of)
     slot = index.claim_slot()
     keys = [b"key%d" % number for number in range(5)]

@@ -1,4 +1,4 @@
-"""Who holds a key: ranks, limits, and where an answer begins."""
+"""Lookups of holders: their ranks, the limit and the start offset."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEY = b"key"
 
 @dataclass
 class Known:
-    """What a member of zone "here" knows; time stands still at 0."""
+    """The state of a member in zone "here", at time 0."""
 
     membership: Membership = field(default_factory=lambda: Membership(Config(name="me", zone="here"), EPOCH))
     held: ORSet = field(default_factory=lambda: ORSet("me", EPOCH, lambda _key: None))
@@ -25,7 +25,7 @@ class Known:
         self.lookup = Lookup(self.membership, self.held)
 
     def holder(self, name: str, zone: str = "here", status: Status = Status.ALIVE) -> None:
-        """There is a member that holds the key, of whom this is said."""
+        """Add a member with this status that holds the key."""
         member = Member(name, EPOCH, "192.0.2.1", 1, 2, zone)
         self.membership.learn(member, 0.0)
         self.held.apply(Snapshot(name, EPOCH, 1, ((1, KEY),)))
@@ -41,7 +41,7 @@ class Known:
         return [member.name for member in self.lookup.holders(KEY, limit, start)]
 
 
-def test_those_of_this_zone_come_first_and_those_ranked_last_come_last() -> None:
+def test_holders_in_this_zone_come_first_and_suspected_ones_last() -> None:
     known = Known()
     known.holder("suspect", status=Status.SUSPECT)
     known.holder("far", zone="there")
@@ -52,7 +52,7 @@ def test_those_of_this_zone_come_first_and_those_ranked_last_come_last() -> None
     known.lookup.check()
 
 
-def test_a_limit_below_the_number_of_holders_names_each_of_them_in_turn() -> None:
+def test_the_start_offset_rotates_through_all_holders_if_they_exceed_the_limit() -> None:
     known = Known()
     everybody = [f"node{number}" for number in range(10)]
     for name in everybody:
@@ -75,7 +75,7 @@ def test_the_list_of_members_follows_each_change() -> None:
             name = dice.choice(list(statuses))
             statuses.pop(name)
             known.forget(name)
-        if dice.random() < 0.5:  # some changes wait for the next question
+        if dice.random() < 0.5:  # let some changes accumulate until the next query
             visible = [name for name, status in statuses.items() if status in order]
             visible.sort(key=lambda name: (order[statuses[name]], name))
             assert [member.name for member in known.lookup.members()] == visible
@@ -92,7 +92,7 @@ def test_hidden_holders_do_not_use_up_the_limit() -> None:
         assert known.names(limit=2, start=start) == ["far", "suspect"]
 
 
-def test_this_node_is_not_among_the_answers() -> None:
+def test_this_node_is_not_among_the_holders() -> None:
     known = Known()
     known.held.add(KEY)
     assert known.names() == []

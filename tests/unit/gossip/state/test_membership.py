@@ -1,4 +1,4 @@
-"""Records, visibility and forgetting."""
+"""Merging member records, deriving their visibility, and forgetting members."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def knowing(*members: Member, now: float = 0.0) -> Membership:
     return known
 
 
-def crowd(count: int) -> list[Member]:
-    """So many members, Ben the first of them."""
+def some_members(count: int) -> list[Member]:
+    """Return `count` members, starting with Ben."""
     return [BEN, *(replace(BEN, name=f"member{number}") for number in range(1, count))]
 
 
@@ -55,14 +55,14 @@ def test_join_is_the_maximum_in_whatever_order_records_come() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.DOWN, Status.LEFT])
-def test_who_is_gone_and_unknown_stays_unknown(status: Status) -> None:
+def test_a_down_or_left_record_of_an_unknown_member_is_ignored(status: Status) -> None:
     """R1."""
     known = ann_alone()
     assert not known.learn(replace(BEN, status=status), 0.0)
     assert not known.others
 
 
-def test_a_silent_neighbour_is_ranked_last_and_heard_again_normal() -> None:
+def test_an_unresponsive_neighbour_is_ranked_last_until_it_sends_again() -> None:
     known = knowing()
     known.link("ben", 0.0)
     for now, expected in [(3.5, Visibility.NORMAL), (3.6, Visibility.LAST), (600.0, Visibility.LAST)]:
@@ -72,7 +72,7 @@ def test_a_silent_neighbour_is_ranked_last_and_heard_again_normal() -> None:
     assert visibility(known) is Visibility.NORMAL
 
 
-def test_the_silence_of_one_who_is_not_listened_to_means_nothing() -> None:
+def test_missing_heartbeats_do_not_affect_a_member_that_is_no_neighbour() -> None:
     known = knowing()
     known.revise(600.0)
     assert visibility(known) is Visibility.NORMAL
@@ -82,7 +82,7 @@ def test_the_silence_of_one_who_is_not_listened_to_means_nothing() -> None:
     assert visibility(known) is Visibility.NORMAL
 
 
-def test_a_broken_connection_ranks_last_until_the_member_is_heard_or_there_is_another() -> None:
+def test_a_disconnected_neighbour_is_ranked_last_until_it_sends_or_reconnects() -> None:
     known = knowing()
     known.disconnected("ben", 0.1)
     assert visibility(known) is Visibility.NORMAL, "a connection that this node does not have"
@@ -106,7 +106,7 @@ def test_a_suspect_is_ranked_last_until_it_refutes() -> None:
     assert visibility(known) is Visibility.NORMAL
 
 
-def test_whom_others_call_down_has_a_moment_to_deny_it_and_whom_this_node_does_has_none() -> None:
+def test_a_gossiped_down_has_a_grace_period_and_a_local_one_has_none() -> None:
     known = knowing()
     known.learn(DOWN, 10.0)
     known.revise(10.0 + GRACE_S - 0.1)
@@ -120,7 +120,7 @@ def test_whom_others_call_down_has_a_moment_to_deny_it_and_whom_this_node_does_h
     assert visibility(known) is Visibility.NORMAL
 
 
-def test_whom_others_call_down_and_this_node_suspects_too_is_hidden_when_it_would_say_so_itself() -> None:
+def test_the_grace_period_ends_when_the_local_suspicion_expires() -> None:
     known = knowing(replace(BEN, status=Status.SUSPECT))
     known.learn(DOWN, 10.0, certain_at=11.0)
     known.revise(10.9)
@@ -137,8 +137,8 @@ def test_a_member_that_left_is_hidden_at_once() -> None:
 
 
 @pytest.mark.parametrize(("size", "fall", "hidden"), [(2, 1, True), (3, 1, True), (3, 2, True), (5, 2, True)])
-def test_one_of_two_and_two_of_five_are_hidden(size: int, fall: int, hidden: bool) -> None:
-    members = crowd(size - 1)
+def test_fewer_than_three_failures_are_never_a_mass_failure(size: int, fall: int, hidden: bool) -> None:
+    members = some_members(size - 1)
     known = knowing(*members)
     for member in members[:fall]:
         known.learn(replace(member, status=Status.DOWN), 1.0, witnessed=True)
@@ -148,7 +148,7 @@ def test_one_of_two_and_two_of_five_are_hidden(size: int, fall: int, hidden: boo
 
 @pytest.mark.parametrize(("size", "fall"), [(5, 3), (6, 3), (10, 4), (100, 31)])
 def test_in_a_mass_failure_those_down_are_ranked_last_for_a_minute(size: int, fall: int) -> None:
-    members = crowd(size - 1)
+    members = some_members(size - 1)
     known = knowing(*members)
     for number, member in enumerate(members[:fall]):
         known.learn(replace(member, status=Status.DOWN), 1.0 + number / 100, witnessed=True)
@@ -158,8 +158,8 @@ def test_in_a_mass_failure_those_down_are_ranked_last_for_a_minute(size: int, fa
     assert {visibility(known, member.name) for member in members[:fall]} == {Visibility.HIDDEN}
 
 
-def test_many_that_fall_one_after_another_are_no_mass() -> None:
-    members = crowd(9)
+def test_failures_that_are_spread_over_time_are_no_mass_failure() -> None:
+    members = some_members(9)
     known = knowing(*members)
     for number, member in enumerate(members):
         known.learn(replace(member, status=Status.DOWN), 20.0 * number, witnessed=True)
@@ -174,7 +174,7 @@ def test_a_refutation_is_above_the_accusation() -> None:
     assert known.me.status is Status.ALIVE
 
 
-def test_who_is_gone_loses_its_content_then_is_not_told_then_forgotten() -> None:
+def test_a_down_member_loses_its_keys_then_is_not_gossiped_then_is_forgotten() -> None:
     """R2."""
     known, half = knowing(), CONFIG.forget_s / 2
     known.learn(DOWN, 0.0)
@@ -189,7 +189,7 @@ def test_who_is_gone_loses_its_content_then_is_not_told_then_forgotten() -> None
     assert not known.gone
 
 
-def test_who_is_back_is_not_forgotten() -> None:
+def test_a_member_that_returns_is_not_forgotten() -> None:
     known = knowing()
     known.learn(DOWN, 0.0)
     known.learn(replace(BEN, epoch=Epoch(2, 1)), 1.0)
@@ -216,7 +216,7 @@ def test_a_feature_is_used_only_when_all_live_members_have_it() -> None:
     assert known.protocol() == 1, "no more than it speaks itself"
 
 
-def test_who_knows_nobody_speaks_the_oldest_that_it_understands() -> None:
+def test_a_node_without_members_uses_its_oldest_protocol_version() -> None:
     known = knowing()
     known.forget("ben")
     assert known.protocol() == 1
@@ -225,14 +225,14 @@ def test_who_knows_nobody_speaks_the_oldest_that_it_understands() -> None:
         assert known.protocol() == spoken
 
 
-def test_a_silent_members_connection_is_opened_anew_ever_more_rarely() -> None:
+def test_the_subscription_to_an_unresponsive_member_is_reopened_with_backoff() -> None:
     known = knowing()
     known.link("ben", 0.0)
     opened = [second for second in range(300) if known.relink(float(second))]
     assert opened == [11, 22, 44, 88, 148, 208, 268]
 
 
-def test_silence_while_this_process_slept_is_excused() -> None:
+def test_heartbeats_missed_during_a_pause_of_this_process_are_not_counted() -> None:
     known = knowing()
     known.link("ben", 0.0)
     known.excuse(100.0, 101.0)
@@ -240,11 +240,11 @@ def test_silence_while_this_process_slept_is_excused() -> None:
     assert visibility(known) is Visibility.NORMAL
 
 
-def test_very_many_that_are_to_be_hidden_at_the_same_moment_are_hidden_some_at_a_time(
+def test_many_members_that_are_due_to_be_hidden_are_hidden_in_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(membership, "JUDGED_MAX", 2)
-    members = crowd(5)
+    members = some_members(5)
     known = knowing(*members)
     for member in members:
         known.learn(replace(member, status=Status.DOWN), 1.0)

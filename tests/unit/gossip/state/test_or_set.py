@@ -1,4 +1,4 @@
-"""Single cases of the replicated set that the property tests do not aim at."""
+"""Specific cases of the OR-set that the property tests do not target."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_keys_that_are_added_together_are_numbered_and_refused_as_one_by_one(
     assert together.diff("owner", FIRST, 1) == one_by_one.diff("owner", FIRST, 1)
 
 
-def test_what_exceeds_a_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_key_that_exceeds_a_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     writer = fresh()
     assert not writer.add(b"")
     assert not writer.add(bytes(KEY_BYTES_MAX + 1))
@@ -75,7 +75,7 @@ def test_a_recent_gap_is_answered_by_an_interval_and_an_old_one_by_a_live_set(mo
     assert writer.diff("owner", FIRST, 1) == LiveSet("owner", FIRST, 1, 4, ((3, b"c"),), (1,))
 
 
-def test_who_knows_nothing_or_another_epoch_gets_a_snapshot() -> None:
+def test_a_replica_without_the_current_epoch_gets_a_snapshot() -> None:
     writer = holding(b"a", b"b")
     snapshot = Snapshot("owner", FIRST, 2, ((1, b"a"), (2, b"b")))
     assert writer.diff("owner", BOTTOM, 0) == snapshot
@@ -85,7 +85,7 @@ def test_who_knows_nothing_or_another_epoch_gets_a_snapshot() -> None:
     assert writer.diff("stranger", FIRST, 0) is None
 
 
-def test_an_element_born_and_dead_within_an_interval_is_not_left_behind() -> None:
+def test_an_element_added_and_removed_within_an_interval_is_removed_at_the_receiver() -> None:
     writer = holding(b"a", b"b")
     reader = fresh()
     before = writer.diff("owner", BOTTOM, 0)
@@ -99,7 +99,7 @@ def test_an_element_born_and_dead_within_an_interval_is_not_left_behind() -> Non
 
 
 @pytest.mark.parametrize("lives", [True, False])
-def test_a_live_set_applies_to_one_who_came_further_than_its_start(*, lives: bool) -> None:
+def test_a_live_set_applies_to_a_replica_that_is_past_its_start(*, lives: bool) -> None:
     reader = fresh()
     reader.apply(Snapshot("owner", FIRST, 3, ((1, b"a"), (2, b"b"), (3, b"c"))))
     adds = ((3, b"c"), (5, b"d")) if lives else ((5, b"d"),)
@@ -107,7 +107,7 @@ def test_a_live_set_applies_to_one_who_came_further_than_its_start(*, lives: boo
     assert reader.elements("owner") == [(2, b"b"), *adds]
 
 
-def test_what_does_not_continue_the_prefix_is_a_gap_and_changes_nothing() -> None:
+def test_a_delta_that_does_not_continue_the_prefix_is_a_gap_and_changes_nothing() -> None:
     reader = fresh()
     assert reader.apply(Interval("owner", FIRST, 1, 2, ((2, b"b"),), ())) is Outcome.GAP
     assert reader.at("owner") == (BOTTOM, 0)
@@ -160,7 +160,7 @@ def test_more_keys_than_an_owner_may_have_drop_its_cell(excess: Delta, monkeypat
     [(Snapshot("owner", SECOND, 0, ()), []), (LiveSet("owner", FIRST, 100, 200, (), (7, 8)), [7, 8])],
     ids=["a new epoch", "a live set"],
 )
-def test_a_large_set_of_which_little_is_left_goes_in_slices(
+def test_a_large_cell_that_is_mostly_removed_is_swept_in_steps(
     change: Delta, left: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(or_set, "SWEEP_ELEMENTS", 10)
@@ -195,8 +195,8 @@ def test_rebase_needs_the_same_keys_and_a_higher_epoch() -> None:
     assert reader.at("owner") == (SECOND, 2)
 
 
-def test_an_epoch_with_the_history_of_the_one_before_is_entered_by_those_who_hold_its_base() -> None:
-    """A node that lost its disk starts with an epoch that is too low; the next one costs it no new numbers."""
+def test_a_renewed_epoch_is_rebased_by_replicas_that_hold_its_base() -> None:
+    """A node that lost its epoch file starts with too low an epoch. It moves to a higher one without renumbering."""
     former = holding(b"a", b"b")
     outcome(former.begin(SECOND))
     reader = fresh()
@@ -212,7 +212,7 @@ def test_an_epoch_with_the_history_of_the_one_before_is_entered_by_those_who_hol
 
 
 @pytest.mark.parametrize(("left", "base"), [(9, 10), (4, 4), (0, 0)])
-def test_an_epoch_begins_with_the_keys_of_now_if_most_of_the_former_ones_are_gone(
+def test_an_epoch_starts_with_the_current_keys_if_most_former_ones_were_removed(
     left: int, base: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(or_set, "LOG_OPERATIONS_MAX", 1)
@@ -225,7 +225,7 @@ def test_an_epoch_begins_with_the_keys_of_now_if_most_of_the_former_ones_are_gon
 
 
 @pytest.mark.parametrize("change", ["a removal", "an addition", "a new cell"])
-def test_a_set_that_changes_while_it_is_put_in_order_is_not_rebased(change: str) -> None:
+def test_a_set_that_changes_while_it_is_sorted_is_not_rebased(change: str) -> None:
     writer, reader = holding(*many_keys()), fresh()
     snapshot = known(writer.snapshot("owner"))
     reader.apply(snapshot)
@@ -248,7 +248,7 @@ def test_a_set_that_changes_while_it_is_put_in_order_is_not_rebased(change: str)
     reader.check()
 
 
-def test_a_large_set_is_put_in_order_in_small_steps() -> None:
+def test_a_large_set_is_sorted_in_small_steps() -> None:
     writer, reader = holding(*many_keys()), fresh()
     reader.apply(known(writer.snapshot("owner")))
     assert len(list(writer.begin(SECOND))) > 2 * len(many_keys()) // cell.SORTED_KEYS
@@ -260,7 +260,7 @@ def test_a_large_set_is_put_in_order_in_small_steps() -> None:
 
 
 def many_keys() -> list[bytes]:
-    """Enough for a few steps, in no order."""
+    """Return unsorted keys that take several steps to sort."""
     return [bytes([number * 7 % 251, *number.to_bytes(2)]) for number in range(3 * cell.SORTED_KEYS)]
 
 

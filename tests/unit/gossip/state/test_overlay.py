@@ -1,4 +1,4 @@
-"""The rings: whom a member listens to."""
+"""The overlay of rings that determines each member's neighbours."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def graph(names: list[str]) -> dict[str, list[str]]:
 
 
 def reached(links: dict[str, list[str]], start: str) -> dict[str, int]:
-    """Who is reached from there, in how many steps."""
+    """Return the number of hops from `start` to each member that it can reach."""
     steps, line = {start: 0}, deque([start])
     while line:
         name = line.popleft()
@@ -70,7 +70,7 @@ def test_neighbours_do_not_depend_on_the_order_in_which_members_are_known() -> N
     assert outcome(neighbours("me", others)) == outcome(neighbours("me", shuffled))
 
 
-def test_everybody_is_reached_in_a_few_steps_also_when_a_third_just_died() -> None:
+def test_all_members_are_reached_in_a_few_hops_and_stay_connected_after_a_third_fail() -> None:
     links = graph(names(500))
     steps = reached(links, "node0")
     assert len(steps) == 500
@@ -88,5 +88,5 @@ def test_a_newcomer_changes_the_neighbours_of_few() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 9, 10, 57, 300])
-def test_the_neighbours_of_all_at_once_are_those_of_each(count: int) -> None:
+def test_graph_agrees_with_neighbours_for_every_member(count: int) -> None:
     assert overlay.graph(names(count)) == graph(names(count))

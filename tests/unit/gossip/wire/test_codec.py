@@ -1,4 +1,4 @@
-"""The wire format: a worked example of each message, and its limits at the limit."""
+"""The wire format: an exact example of each message, and the boundaries of its limits."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ RECORD = b'{"n":"ann","e":[3,9],"a":"192.0.2.1","p":[29992,29993],"z":"zone-a","
 BOB = Member("bob", EPOCH, "192.0.2.2", 1, 2, server_key=bytes(32), refutation=1, status=Status.SUSPECT)
 BOB_RECORD = b'{"n":"bob","e":[3,9],"a":"192.0.2.2","p":[1,2],"k":"' + b"A" * 43 + b'=","i":1,"t":1}'
 
-# These bytes are the protocol, version 1. They are frozen: who changes one of them must raise the protocol's version,
-# keep these as the vectors of the version before, and go on understanding them.
+# These bytes define protocol version 1, and are frozen. Changing one requires a new protocol version, and these
+# examples must then still decode as the previous version.
 EXAMPLES: list[tuple[Message, list[bytes]]] = [
     (
         Heartbeat(ANN, Head("ann", EPOCH, 7, 0x0102, 2, bytes(range(16)))),
@@ -166,7 +166,7 @@ def test_a_members_key_of_another_length_or_alphabet_is_refused(key: object) -> 
 
 
 def changed(message: Message, **fields: Any) -> list[bytes]:
-    """A message's frames with other header fields."""
+    """Return a message's frames with some header fields replaced."""
     frames = encode("test", SENDER, message)
     frames[1] = orjson.dumps(orjson.loads(frames[1]) | fields)
     return frames
@@ -190,21 +190,21 @@ def test_a_record_that_is_nested_too_deeply_is_refused() -> None:
     assert refusal(frames) == "malformed"
 
 
-def test_a_record_that_changes_is_read_anew_and_a_large_one_as_well() -> None:
+def test_a_changed_record_and_one_too_large_for_the_cache_are_decoded_correctly() -> None:
     moved = replace(ANN, address="192.0.2.9")
     large = replace(ANN, attributes={f"{number}": "x" * 256 for number in range(16)})
     for member in (ANN, moved, large, ANN):
         assert decode("test", encode("test", SENDER, Join(member))) == (SENDER, Join(member))
 
 
-def test_another_cluster_and_another_version_are_told_apart_from_nonsense() -> None:
+def test_another_cluster_and_another_version_have_their_own_drop_reasons() -> None:
     assert refusal(changed(Join(ANN), c="other")) == "cluster"
     assert refusal(changed(Join(ANN), v=2)) == "version"
     assert refusal(changed(Join(ANN), v=True)) == "version"
     assert refusal(changed(Join(ANN), k="Unheard")) == "malformed"
 
 
-def test_nobody_speaks_in_anothers_name() -> None:
+def test_a_message_with_another_members_record_as_its_own_is_refused() -> None:
     other = Member("bob", EPOCH, "192.0.2.2", 1, 2)
     for message in (Join(other), Compare(other, b"f" * 16)):
         assert refusal(encode("test", SENDER, message)) == "malformed"
@@ -312,12 +312,12 @@ def test_the_first_protocol_has_none_before_it(version: int) -> None:
     ],
     ids=repr,
 )
-def test_damage_to_what_is_compared_or_sent_in_parts_is_refused(frames: list[bytes]) -> None:
+def test_a_malformed_anti_entropy_message_is_refused(frames: list[bytes]) -> None:
     assert refusal(frames) == "malformed"
 
 
 def shown(frames: list[bytes]) -> str:
-    """Frames as the manual shows them: a line each, the topic and the header as text, payload in hex."""
+    """Format frames like the page on the wire format: one per line, with payloads in hexadecimal."""
     topic, header, *payload = frames
     return "\n".join([topic.decode(), header.decode(), *(hexadecimal(frame) for frame in payload)])
 

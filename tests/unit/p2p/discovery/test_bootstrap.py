@@ -1,6 +1,6 @@
-"""Seeds that have to be asked for: pages, and Leases in a Kubernetes API that does as it is told.
+"""Polled seed sources: HTTP lists, and Leases in a fake Kubernetes API.
 
-`tests/k8s/test_api_server.py` has the same on a real API server.
+`tests/k8s/test_api_server.py` tests Leases on a real API server.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PATH = "/apis/coordination.k8s.io/v1/namespaces/mirrors/leases/seed"
 
 @dataclass
 class Api:
-    """A Kubernetes API with one Lease, `seed` in the namespace `mirrors`. It writes nothing that was overtaken."""
+    """A fake Kubernetes API with the Lease `seed` in the namespace `mirrors`. It rejects outdated writes."""
 
     account: Path
     environment: dict[str, str]
@@ -92,7 +92,7 @@ async def api_server(directory: Path) -> AsyncGenerator[Api]:
     ],
     ids=["clean", "edited"],
 )
-async def test_a_page_tells_seeds_separated_by_commas_and_white_space(body: bytes) -> None:
+async def test_seeds_in_a_list_are_separated_by_commas_and_white_space(body: bytes) -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
         page = Page(server.url)
         await page.ask(0)
@@ -109,9 +109,7 @@ async def test_a_page_tells_seeds_separated_by_commas_and_white_space(body: byte
     ],
     ids=["missing", "something else", "not text", "too large"],
 )
-async def test_a_page_that_is_no_list_of_seeds_is_an_error_and_what_it_said_before_counts(
-    status: str, body: bytes, why: str
-) -> None:
+async def test_an_invalid_list_is_an_error_and_the_previous_seeds_remain(status: str, body: bytes, why: str) -> None:
     async with scripted(answering(status, [f"Content-Length: {len(body)}"], body)) as server:
         page = Page(server.url)
         page.seeds = ("10.0.0.1:29993",)
@@ -132,7 +130,7 @@ async def test_each_request_for_a_page_follows_the_proxy_rules_of_registries(mon
     assert page.seeds == ("10.0.0.1:29993",), "a loopback address is never asked through the proxy"
 
 
-async def test_of_a_page_with_very_many_seeds_some_count() -> None:
+async def test_a_long_list_is_cut_at_the_limit() -> None:
     body = " ".join(f"10.0.{number}.1:29993" for number in range(SEEDS_MAX + 1)).encode()
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
         page = Page(server.url)
@@ -140,7 +138,7 @@ async def test_of_a_page_with_very_many_seeds_some_count() -> None:
     assert len(page.seeds) == SEEDS_MAX
 
 
-async def test_of_two_that_find_no_holder_one_becomes_it_and_both_know(tmp_path: Path) -> None:
+async def test_one_of_two_candidates_takes_a_free_lease_and_both_use_it_as_the_seed(tmp_path: Path) -> None:
     async with api_server(tmp_path) as api:
         one, two = api.candidate("10.0.0.1:29993"), api.candidate("10.0.0.2:29993")
         await asyncio.gather(one.ask(0), two.ask(0))
@@ -151,7 +149,7 @@ async def test_of_two_that_find_no_holder_one_becomes_it_and_both_know(tmp_path:
         assert api.spec["leaseDurationSeconds"] == election.LEASE_DURATION_S
 
 
-async def test_a_renewal_changes_the_time_alone(tmp_path: Path) -> None:
+async def test_a_renewal_changes_only_the_time(tmp_path: Path) -> None:
     async with api_server(tmp_path) as api:
         one = api.candidate("10.0.0.1:29993")
         await one.ask(0)
@@ -160,7 +158,7 @@ async def test_a_renewal_changes_the_time_alone(tmp_path: Path) -> None:
         assert {key for key in before if before[key] != api.spec[key]} == {"renewTime"}
 
 
-async def test_a_holder_that_leaves_is_followed_at_once(tmp_path: Path) -> None:
+async def test_a_released_lease_is_taken_at_once(tmp_path: Path) -> None:
     async with api_server(tmp_path) as api:
         one, two = api.candidate("10.0.0.1:29993"), api.candidate("10.0.0.2:29993")
         await one.ask(0)
@@ -216,7 +214,7 @@ def test_addresses_and_names_are_left_to_gossip() -> None:
 @pytest.mark.parametrize(
     ("before", "asked"), [([], True), (["a"] * (ASKERS_MAX - 1) + ["z"], True), (["a"] * ASKERS_MAX, False)]
 )
-async def test_who_is_alone_or_among_the_first_asks_and_the_others_do_not(
+async def test_only_an_agent_that_is_alone_or_among_the_first_by_name_polls(
     before: list[str], asked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.p2p.discovery.http_seeds.ASK_S", 0.01)

@@ -1,4 +1,4 @@
-"""Who holds a Lease, and who may take it, as one candidate sees it."""
+"""A candidate decides when it may take or renew a Lease."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_lease_without_a_holder_is_taken_at_once() -> None:
     assert election.wait_s(now=100) == RENEW_S
 
 
-def test_a_holder_that_renews_is_left_alone_for_ever() -> None:
+def test_a_holder_that_renews_is_never_replaced() -> None:
     election = Election("me:1")
     for turn in range(100):
         assert not election.observe(lease("other:1", turn), now=turn * (SILENCE_S - 0.1))
@@ -38,9 +38,9 @@ def test_a_holder_that_does_not_renew_is_replaced_a_margin_before_its_duration_h
 
 
 def taken_after_s(first_look_s: float, call_s: float, clock_s: float) -> float:
-    """How long after its last renewal, at 0, a Lease is taken by a candidate that looks at these times.
+    """Return the time from the last renewal, at 0, until a candidate that first polls at `first_look_s` takes over.
 
-    A call's effect on the server is in the middle of it; the candidate's clock is ahead by `clock_s`.
+    A call takes effect on the server halfway through. The candidate's clock is ahead by `clock_s`.
     """
     election = Election("me:1")
     look_s = first_look_s
@@ -53,16 +53,14 @@ def taken_after_s(first_look_s: float, call_s: float, clock_s: float) -> float:
 
 @pytest.mark.parametrize("call_s", [0.0, 0.1, 0.9])
 @pytest.mark.parametrize("clock_s", [0.0, 1e6])
-def test_a_holder_that_dies_after_a_renewal_is_replaced_within_the_duration_whenever_others_look(
-    call_s: float, clock_s: float
-) -> None:
+def test_a_dead_holder_is_replaced_within_the_duration_at_any_polling_phase(call_s: float, clock_s: float) -> None:
     phases = [-(RENEW_S + call_s) * phase / 100 for phase in range(101)]
     times = [taken_after_s(phase, call_s, clock_s) for phase in phases]
     assert max(times) <= LEASE_DURATION_S
     assert min(times) >= SILENCE_S  # and the holder had its time to renew
 
 
-def test_the_next_look_is_when_the_lease_runs_out_if_that_is_sooner_than_a_turn() -> None:
+def test_the_next_poll_is_at_the_expiry_if_that_is_sooner_than_the_interval() -> None:
     election = Election("me:1")
     election.observe(lease("other:1", 7), now=0)
     assert election.wait_s(now=0) == RENEW_S
@@ -70,21 +68,21 @@ def test_the_next_look_is_when_the_lease_runs_out_if_that_is_sooner_than_a_turn(
     assert election.wait_s(now=SILENCE_S + 1) == 0
 
 
-def test_the_holders_own_duration_counts() -> None:
+def test_the_duration_in_the_lease_applies() -> None:
     election = Election("me:1")
     election.observe(lease("other:1", 7, duration_s=60), now=0)
     assert not election.observe(lease("other:1", 7, duration_s=60), now=59 - MARGIN_S)
     assert election.observe(lease("other:1", 7, duration_s=60), now=60 - MARGIN_S)
 
 
-def test_a_holder_with_a_duration_of_next_to_nothing_has_a_turn() -> None:
+def test_a_holder_with_a_tiny_duration_still_gets_one_interval() -> None:
     election = Election("me:1")
     assert not election.observe(lease("other:1", 7, duration_s=1), now=0)
     assert not election.observe(lease("other:1", 7, duration_s=1), now=RENEW_S - 0.1)
     assert election.observe(lease("other:1", 7, duration_s=1), now=RENEW_S)
 
 
-def test_the_holder_renews_whenever_it_looks() -> None:
+def test_the_holder_renews_at_every_poll() -> None:
     election = Election("me:1")
     assert election.observe(lease("me:1", 1), now=0)
     assert election.observe(lease("me:1", 2), now=1)

@@ -1,4 +1,4 @@
-"""An agent remembers some members in a file, and makes do without it."""
+"""An agent stores some members in a file, and also works without the file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def members(*numbers: int) -> list[Member]:
     return [Member(f"n{number}", Epoch(1, 1), f"10.0.0.{number}", 29992, 29993) for number in numbers]
 
 
-async def test_some_are_remembered_and_others_when_most_of_them_are_gone(tmp_path: Path) -> None:
+async def test_a_sample_of_members_is_stored_and_replaced_when_most_of_it_is_gone(tmp_path: Path) -> None:
     file = tmp_path / "epoch.met"
     met = Met(file)
     assert met.seeds() == []
@@ -32,7 +32,7 @@ async def test_some_are_remembered_and_others_when_most_of_them_are_gone(tmp_pat
     assert file.read_text() == "10.0.0.200:29993\n"
 
 
-async def test_an_agent_that_met_only_its_seed_at_first_remembers_the_third_node_too(tmp_path: Path) -> None:
+async def test_an_agent_that_first_knew_only_its_seed_also_stores_the_third_node(tmp_path: Path) -> None:
     met = Met(tmp_path / "epoch.met")
     await met.note(members(1))
     await met.note(members(1, 2))
@@ -40,12 +40,12 @@ async def test_an_agent_that_met_only_its_seed_at_first_remembers_the_third_node
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"nonsense\n", b"10.0.0.1:0\n10.0.0.1:99999\n10.0.0.1\n:1\n", b""])
-def test_what_is_no_address_in_the_file_is_passed_over(text: bytes, tmp_path: Path) -> None:
+def test_invalid_lines_in_the_file_are_ignored(text: bytes, tmp_path: Path) -> None:
     (tmp_path / "met").write_bytes(text)
     assert Met(tmp_path / "met").seeds() == []
 
 
-async def test_without_a_file_or_room_for_one_nothing_is_remembered(tmp_path: Path) -> None:
+async def test_nothing_is_stored_without_a_writable_file(tmp_path: Path) -> None:
     for file in (None, tmp_path / "missing" / "met"):
         met = Met(file)
         await met.note(members(1))
