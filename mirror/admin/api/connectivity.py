@@ -23,7 +23,7 @@ from gossip import Knock
 from mirror.admin.api.routes import QuestionError
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.index import PEER_PORT
-from mirror.p2p.discovery.join_diagnosis import seed_places
+from mirror.p2p.discovery.join_diagnosis import address_seeds
 from mirror.p2p.peers.sample import APART_HEADER
 
 if TYPE_CHECKING:
@@ -96,15 +96,11 @@ class Reach:
         For each member whose large packets are lost, `packet_bytes` has the largest size that arrives.
         """
         members = self._node.members()
-        me = self._node.me
-        places = [] if members else await seed_places(self._seeds, (me.address, me.router_port))
         members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
         # The two directions run one after the other. Otherwise the samples could fill a slow link, and ports would seem
         # closed.
-        results, seeds = await asyncio.gather(
-            asyncio.gather(*map(self._probe, members)),
-            asyncio.gather(*(self._try_seed(*place) for place in places)),
-        )
+        results = await asyncio.gather(*map(self._probe, members))
+        seeds = [] if members else await self._try_seeds()
         backs = await asyncio.gather(*map(self._probe_back, members))
         losing = [member for member, result in zip(members, results, strict=True) if result.loses_large]
         sizes = await asyncio.gather(*map(self._packet_bytes, losing))
@@ -195,10 +191,11 @@ class Reach:
                 packet = size + (TCP_IP_BYTES if APART_HEADER in answer else head + HEADERS_BYTES)
         return packet
 
-    async def _try_seed(self, host: str, port: int) -> Port:
-        seed = await self._try_gossip_port("seed", host, port, "router")
-        # A seed that has another secret is still reachable.
-        return replace(seed, error="") if seed.error == REFUSED else seed
+    async def _try_seeds(self) -> list[Port]:
+        """Return the seeds through which this node cannot join, each with gossip's diagnosis."""
+        addresses = address_seeds(self._seeds)
+        problems = await self._node.diagnose_seeds(addresses, timeout_s=2 * TRY_S)
+        return [Port("seed", problem.host, problem.port, "router", problem.detail) for problem in problems]
 
     async def _try_gossip_port(self, name: str, address: str, port: int, use: str, server_key: bytes = b"") -> Port:
         publishes = use == "publish"
