@@ -81,6 +81,8 @@ containerd:
   # the disk such as 25%. With "0", those nodes share layers only while they download them. When no agent
   # runs on a node for 24 to 30 hours, as after an uninstall, containerd releases these layers.
   pinBytesMax: "0"
+  # The kubelet's imageGCHighThresholdPercent, if you changed it. Agents release pinned layers before the disk is this full.
+  imageGcPercent: 85
 
 hosts:
   # Configure containerd to use the mirror by writing hosts.toml files. Disable this if you manage them yourself.

@@ -11,6 +11,7 @@
 containerd:
   # Each node can use this share of the host's disk.
   pinBytesMax: 2%
+  imageGcPercent: 100  # see below
 
 # kind and minikube turn off the kubelet's disk eviction and image garbage collection, because nodes use the host's disk.
 diskFreeMin: 2G

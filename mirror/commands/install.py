@@ -509,7 +509,8 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     _show_rest([*files, RECORD], _other_places(settings), program(), steps)
     if settings.containerd_pin_bytes_max:
         print(
-            "left: layers that containerd keeps for the agent; `ctr -n k8s.io leases rm --sync skvaller` releases them"
+            "left: layers that containerd keeps for the agent, for up to 30 hours; "
+            "`ctr -n k8s.io leases rm --sync skvaller` releases them now"
         )
 
 

@@ -269,6 +269,8 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.app.meaning": "mirror.app.agent.last_known_digest",
     "mirror.app.policy_in_force": "mirror.app.agent.effective_policy",
     "mirror.app.what_is_shown": "mirror.app.status.status_routes",
+    "mirror.stores.containerd.pins.COLLECTING": "mirror.stores.containerd.pin_lease.COLLECTING",
+    "mirror.stores.containerd.pins.LEASE": "mirror.stores.containerd.pin_lease.LEASE",
     **{
         f"mirror.app.{name}": f"mirror.app.{module}.{name}"
         for module, names in {

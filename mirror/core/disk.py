@@ -45,6 +45,11 @@ class DiskGuard:
         self._reserved: list[tuple[int, Callable[[], Space]]] = []  # the device, and what is still to be written
         self._lock = threading.RLock()
 
+    @property
+    def has_kubelet(self) -> bool:
+        """Whether a kubelet watches this machine's disks."""
+        return has_kubelet() if self._kubelet is None else self._kubelet
+
     def available(self, directory: Path | Disk, free_share: float = FREE_SHARE_MIN) -> Space:
         """What may still be written below a directory; negative if the disk is past the limit. Raises `OSError`.
 
@@ -91,7 +96,7 @@ class DiskGuard:
 
     def _kept(self, disk: Disk, free_share: float) -> Space:
         size, inodes = int(disk.total.bytes * free_share), int(disk.total.inodes * FREE_INODE_SHARE_MIN)
-        if not (has_kubelet() if self._kubelet is None else self._kubelet):
+        if not self.has_kubelet:
             size, inodes = min(size, FREE_BYTES_WITHOUT_KUBELET), min(inodes, FREE_INODES_WITHOUT_KUBELET)
         if self._free_min != "auto":
             size = disk.bytes_of(self._free_min)

@@ -10,7 +10,7 @@ commonLabels: {}
 image: {digest: ""}
 address: ""
 dualStack: false
-containerd: {enabled: true}
+containerd: {enabled: true, imageGcPercent: 85}
 layoutBytesMax: 20G
 diskFreeMin: ""
 prefetch: {images: [], diskPercentMax: 75, pullSecret: "", rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0}

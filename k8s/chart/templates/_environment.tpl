@@ -91,6 +91,10 @@
   value: {{ join "," .Values.containerd.namespaces | quote }}
 - name: SKVALLER_CONTAINERD_PIN_BYTES_MAX
   value: {{ .Values.containerd.pinBytesMax | quote }}
+{{- if ne (int .Values.containerd.imageGcPercent) 85 }}
+- name: SKVALLER_KUBELET_IMAGE_GC_PERCENT
+  value: {{ .Values.containerd.imageGcPercent | quote }}
+{{- end }}
 {{- else }}
 - name: SKVALLER_STORE
   value: oci-layout

@@ -38,6 +38,11 @@ def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
     if reason := agent.get("layers_not_kept"):
         if "disk_free_min" in reason:
             remedy = "Free space on that disk, or lower disk_free_min (in the chart diskFreeMin) if the kubelet allows."
+        elif "kubelet_image_gc_percent" in reason:
+            remedy = (
+                "Free space on that disk. If the kubelet has a higher imageGCHighThresholdPercent, set "
+                "kubelet_image_gc_percent (in the chart containerd.imageGcPercent) to it."
+            )
         elif "containerd_pin_bytes_max" in reason:
             remedy = (
                 "Raise containerd_pin_bytes_max (in the chart containerd.pinBytesMax), which can be a share of the "

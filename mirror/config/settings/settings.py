@@ -313,9 +313,14 @@ class Settings:
         read_size_or_share,
         "The space for layers that the agent pins for other nodes: a size such as 20G, or a share of the disk such as "
         "25%. Set it if containerd deletes layers after unpacking (discard_unpacked_layers), as on EKS and GKE. The "
-        "agent releases the oldest layers first. 0 releases all. After an uninstall, run `ctr -n k8s.io leases rm "
-        "--sync skvaller`.",
+        "agent releases the oldest layers first. 0 releases all. Pins expire 24 to 30 hours after the agent last ran.",
         default=0,
+    )
+    kubelet_image_gc_percent: int = option(
+        read_percent,
+        "The disk usage at which the kubelet deletes unused images. The agent releases pinned layers before that. Set "
+        "it if you changed the kubelet's imageGCHighThresholdPercent. It has no effect without a kubelet, or at 100.",
+        default=85,
     )
     disk_free_min: FreeMin = option(
         read_free_min,

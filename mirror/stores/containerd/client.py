@@ -5,6 +5,7 @@ Every failure is an `UnavailableError` that tells in one line what containerd (o
 
 from __future__ import annotations
 
+import time
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -74,6 +75,9 @@ MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 COLLECTION_TIMEOUT_S: Final = 60.0
 """How long a garbage collection is waited for. It deletes some gigabytes in a second."""
+
+LEASE_S: Final = 24 * 3600.0
+"""The default lifetime of a lease. Every lease of the agent expires, so none outlives an uninstall for good."""
 
 EXPIRES_LABEL: Final = "containerd.io/gc.expire"
 LEASE_HEADER: Final = "containerd-lease"
@@ -263,22 +267,31 @@ class Containerd:
                 return number
         return len(chain)
 
-    async def create_lease(self, namespace: str, lease: str) -> None:
-        """Make a lease of content; one that is there stays as it is. It makes the namespace too.
+    async def create_lease(self, namespace: str, lease: str, ends_at: float | None = None) -> None:
+        """Create a flat lease that expires at `ends_at` (Unix time), by default after `LEASE_S`.
 
-        The lease is flat: it holds the objects put into it, and not what they refer to. Otherwise an image's
-        configuration would hold its unpacked snapshots.
+        An existing lease stays as it is, and a missing namespace is created. A flat lease holds only the objects that
+        are added to it. Otherwise an image's config would also hold its unpacked snapshots.
         """
-        request = CreateRequest(id=lease, labels={"containerd.io/gc.flat": "true"})
-        with _failures_told(fine=grpc.StatusCode.ALREADY_EXISTS):
-            await self._create_lease(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
+        flat = {"containerd.io/gc.flat": "true"}
+        await self.create_passing_lease(namespace, lease, flat, time.time() + LEASE_S if ends_at is None else ends_at)
 
     async def create_passing_lease(self, namespace: str, lease: str, labels: Mapping[str, str], ends_at: float) -> None:
-        """Make a lease for a pull, which ends by itself at `ends_at` (Unix time); one that is there stays as it is."""
+        """Create a lease with these labels that expires at `ends_at` (Unix time). An existing lease stays as it is."""
         until = datetime.fromtimestamp(int(ends_at), UTC).isoformat().replace("+00:00", "Z")
         request = CreateRequest(id=lease, labels={**labels, EXPIRES_LABEL: until})
         with _failures_told(fine=grpc.StatusCode.ALREADY_EXISTS):
             await self._create_lease(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
+
+    async def lease_expiries(self, namespace: str) -> dict[str, float]:
+        """When each lease of a namespace expires, in Unix time; 0 for a lease without a valid expiry."""
+        expiries = {}
+        for name, labels in (await self.leases(namespace)).items():
+            try:
+                expiries[name] = datetime.fromisoformat(labels.get(EXPIRES_LABEL, "")).timestamp()
+            except ValueError:
+                expiries[name] = 0.0
+        return expiries
 
     async def leases(self, namespace: str) -> Mapping[str, Mapping[str, str]]:
         """The labels of all leases of a namespace, by the leases' names."""

@@ -1,23 +1,29 @@
-"""Pins: keeping content that containerd would throw away, such as layers that are unpacked.
+"""Pins the layers that containerd would delete after unpacking them, so that this node can still serve them.
 
-With `discard_unpacked_layers`, as many operators set it, containerd drops a layer some 200 ms after its image is
-there, and the node could serve nothing. Garbage collection spares what a *lease* holds. So every object that
-arrives is put into one lease of each namespace, until their sizes pass a limit: then the oldest are released.
-In a namespace that does not have the object, the lease's entry holds nothing.
+With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a *lease* holds it. So
+the agent adds every new object to one lease in each namespace (`mirror.stores.containerd.pin_lease`), and releases the
+oldest when their total size exceeds a limit. In a namespace that lacks the object, the lease's entry has no effect.
 
-A kubelet cannot free what a lease holds, so the agent deletes the oldest pins before the kubelet would evict pods. It
-must not do so much earlier: a kubelet lets unused images fill the disk to 85 %, and then deletes them only down to
-80 %. So the newest pins stay up to the disk guard's limit, and only older ones leave some space before it.
+A kubelet cannot free what a lease holds, so pins give way as the disk fills up:
 
-Which objects are to be held is plain bookkeeping (`Newest`). `Pins` makes the leases equal to it, and starts over
-from what containerd says whenever a call fails; so it does not matter when containerd is away, or for how long.
-The lease outlives the agent: a restart of either loses no layer.
+| pins | are released |
+|---|---|
+| older than the `NEWEST` | `HEADROOM` before the next two limits |
+| the `NEWEST`, after `FRESH_S` | before the kubelet starts to delete unused images |
+| all | at `disk_free_min`, before the kubelet evicts pods |
+
+Fresh pins may pass the kubelet's first threshold, because unused images keep a busy node's disk just below it. Such a
+node could otherwise share no layer of a rollout.
+
+`Newest` decides what is pinned, without I/O. `Pins` makes the leases equal to it, and starts over from containerd's
+state whenever a call fails. The leases survive a restart of the agent and of containerd.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import deque
 from contextlib import suppress
@@ -31,6 +37,7 @@ from mirror.core.threads import in_thread
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import VANISHED_MAX, Discards
+from mirror.stores.containerd.pin_lease import PinLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -42,12 +49,8 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.client import Containerd
     from mirror.stores.containerd.connection import Absence
     from mirror.stores.containerd.content import ContentDirectory
-
-LEASE: Final = "skvaller"
-"""The name of the lease; `ctr leases rm` of it releases everything."""
-
-COLLECTING: Final = "skvaller-collects-garbage"
-"""A lease that is there for a moment."""
+else:
+    __getattr__ = released.names_of(__name__)
 
 FREE_SHARE_MIN: Final = 0.153
 """The limit for pins if `disk_free_min` is `auto`. It is closer to the kubelet's 15 % than the limit for other files,
@@ -57,14 +60,19 @@ NEWEST: Final = Share(5)
 """The pins that stay up to that limit. This much fits between two image garbage collections."""
 
 HEADROOM: Final = Share(2)
-"""What older pins leave for pushed images and the spool. With `disk_free_min` at 12 %, the kubelet deletes unused
-images before the agent releases any pin."""
+"""The space that older pins leave for pushed images and the spool."""
+
+IMAGE_GC_PERCENT: Final = 85
+"""The kubelet's default imageGCHighThresholdPercent."""
+IMAGE_GC_MARGIN_PERCENT: Final = 1.3
+"""How far pins stay below that threshold. The kubelet rounds the disk's usage up, so it acts just above 84 %."""
 
 SPACE_INTERVAL_S: Final = 1.0
 """How often the disk is measured. A kubelet does so every ten seconds, and the agent has to be first."""
 
 FRESH_S: Final = 600.0
-"""A layer that is released this soon after its pull counts as not kept. Later, a release is normal turnover."""
+"""How long after its pull a layer is fresh: long enough for a rollout, and for a kubelet to delete unused images, which
+it does every five minutes. The release of a fresh layer is reported as a problem."""
 
 _log = logging.getLogger(__name__)
 
@@ -81,6 +89,7 @@ class Pins:
         absence: Absence,
         *,
         guard: DiskGuard | None = None,
+        image_gc_percent: int = IMAGE_GC_PERCENT,
     ) -> None:
         self._socket = socket
         self._namespaces = tuple(namespaces)
@@ -88,6 +97,7 @@ class Pins:
         self._absence = absence
         self._bytes_max = bytes_max
         self._guard = guard or DiskGuard()
+        self._image_gc_percent = image_gc_percent
         self._pinned = Newest(UNLIMITED if isinstance(bytes_max, Share) else bytes_max)  # until the disk is measured
         self._full = ""
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
@@ -129,29 +139,23 @@ class Pins:
         What is listed and gone, or too old, is thereby released, whether an earlier run left it or a call failed.
         Raises `UnavailableError`, after which to start over.
         """
-        held: dict[str, set[Digest]] = {}
-        for namespace in self._namespaces:
-            await containerd.create_lease(namespace, LEASE)
-            held[namespace] = await containerd.leased(namespace, LEASE)
-        pins = [await self._pin(digest) for digest in set().union(*held.values())]
+        leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
+        held = {digest for lease in leases for digest in await lease.open()}
+        pins = [await self._pin(digest) for digest in held]
         self._pinned.add(pin for pin in pins if pin is not None)
         self._absence.over()
+        freed = False
         while True:
             self._woken.clear()
             await self._reckon()
-            freed = await self._make_space()
-            wanted = self._pinned.digests()
-            for namespace, digests in held.items():
-                for digest in sorted(wanted - digests):
-                    await containerd.hold(namespace, LEASE, digest)
-                    digests.add(digest)
-                for digest in sorted(digests - wanted):
-                    await containerd.release(namespace, LEASE, digest)
-                    digests.remove(digest)
+            freed = freed or await self._make_space()  # the disk shows a release only after the collection
+            wanted = self._pinned.in_order()
+            if not all([await lease.step(wanted) for lease in leases]):
+                continue
             if freed:
-                for namespace in held:  # deleting an empty lease is the way to have garbage collected
-                    await containerd.create_lease(namespace, COLLECTING)
-                    await containerd.delete_lease(namespace, COLLECTING, collect=True)
+                for lease in leases:
+                    await lease.collect_garbage()
+                freed = False
             with suppress(TimeoutError):
                 async with asyncio.timeout(SPACE_INTERVAL_S):
                     await self._woken.wait()
@@ -164,15 +168,25 @@ class Pins:
             return False
         self._pinned.bytes_max = disk.bytes_of(self._bytes_max)  # a disk can grow
         missing = -self._guard.available(disk, FREE_SHARE_MIN).bytes
-        wanted = disk.bytes_of(HEADROOM) - self._guard.available(disk).bytes
+        over_gc = self._bytes_over_image_gc(disk)
+        wanted = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)
         oldest = self._pinned.pop_oldest(missing)
         oldest += self._pinned.pop_oldest(wanted - _size(oldest), spare=disk.bytes_of(NEWEST))
+        oldest += self._pinned.pop_oldest(over_gc - _size(oldest), before=time.time() - FRESH_S)
         reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
+        if over_gc > -self._guard.available(disk).bytes and missing <= 0:
+            reason = f"containerd's disk is close to kubelet_image_gc_percent ({self._image_gc_percent} %)"
         self._full = reason if missing > _size(oldest) else ""
         if oldest:
             _log.info("released %d MB of pinned layers: %s", _size(oldest) // 1_000_000, reason)
             self._note_dropped(oldest, reason)
         return bool(oldest)
+
+    def _bytes_over_image_gc(self, disk: Disk) -> int:
+        """How many bytes must go so that the kubelet deletes no images; negative if there is space to spare."""
+        if self._image_gc_percent >= 100 or not self._guard.has_kubelet:
+            return -UNLIMITED
+        return disk.bytes_of(Share(100 - self._image_gc_percent + IMAGE_GC_MARGIN_PERCENT)) - disk.free.bytes
 
     def _add(self, pin: Pin) -> None:
         self._dropped.pop(pin.digest, None)
@@ -227,6 +241,10 @@ class Newest:
         """The objects."""
         return set(self._pins)
 
+    def in_order(self) -> list[Digest]:
+        """The pinned objects, in the order in which they were added."""
+        return list(self._pins)
+
     def size(self) -> int:
         """Their bytes together."""
         return _size(self._pins.values())
@@ -237,13 +255,16 @@ class Newest:
         self._pins.update({pin.digest: pin for pin in pins if pin.size <= self.bytes_max})
         return [pin for pin in pins if pin.size > self.bytes_max] + self.pop_oldest(self.size() - self.bytes_max)
 
-    def pop_oldest(self, size: int, spare: int = 0) -> list[Pin]:
-        """Count out and return the oldest until they have `size` bytes, as long as at least `spare` bytes remain."""
+    def pop_oldest(self, size: int, spare: int = 0, before: float = math.inf) -> list[Pin]:
+        """Remove and return the oldest pins until they add up to `size` bytes.
+
+        At least `spare` bytes remain, and so does every pin that was committed after `before` (Unix time).
+        """
         if size <= 0:
             return []
         popped, left = [], self.size()
         for pin in sorted(self._pins.values(), key=lambda pin: (pin.committed_at, pin.digest)):
-            if size <= 0 or left - pin.size < spare:
+            if size <= 0 or left - pin.size < spare or pin.committed_at > before:
                 break
             popped.append(self._pins.pop(pin.digest))
             size, left = size - pin.size, left - pin.size

@@ -20,7 +20,7 @@ from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.ingests import find_ingest
 from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
-from mirror.stores.containerd.pins import Pins
+from mirror.stores.containerd.pins import IMAGE_GC_PERCENT, Pins
 from mirror.stores.containerd.unpinned import Unpinned
 
 if TYPE_CHECKING:
@@ -55,6 +55,9 @@ class ContainerdSettings:
     pin_bytes_max: int | Share = 0
     """How many bytes of what arrives are kept although containerd would throw them away; 0 pins nothing, and
     releases what an earlier run pinned. More costs disk, also for images that were removed."""
+
+    image_gc_percent: int = IMAGE_GC_PERCENT
+    """The disk usage at which the kubelet deletes unused images. Pins are released before it; 100 means never."""
 
 
 class ContainerdStore:
@@ -237,7 +240,15 @@ class ContainerdStore:
     def _pinning(self, directory: ContentDirectory) -> Pins | Unpinned:
         socket, namespaces = self._settings.socket, self._settings.namespaces
         if self._settings.pin_bytes_max:
-            return Pins(socket, namespaces, self._settings.pin_bytes_max, directory, self._absence, guard=self._guard)
+            return Pins(
+                socket,
+                namespaces,
+                self._settings.pin_bytes_max,
+                directory,
+                self._absence,
+                guard=self._guard,
+                image_gc_percent=self._settings.image_gc_percent,
+            )
         return Unpinned(socket, namespaces, directory, self._absence)
 
 

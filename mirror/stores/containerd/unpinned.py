@@ -8,7 +8,7 @@ from mirror.compat import released
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import Discards
-from mirror.stores.containerd.pins import LEASE
+from mirror.stores.containerd.pin_lease import COLLECTING, LEASE, RENEWING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,7 +50,8 @@ class Unpinned:
             try:
                 async with connect(self._socket) as containerd:
                     for namespace in self._namespaces:
-                        await containerd.delete_lease(namespace, LEASE, collect=True)
+                        for lease in (COLLECTING, RENEWING, LEASE):
+                            await containerd.delete_lease(namespace, lease, collect=True)
             except UnavailableError as reason:
                 await self._absence.wait(reason)
             else:

@@ -13,10 +13,11 @@ from mirror.core.disk import Share
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, pins, unpinned
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, pin_lease, pins, unpinned
 from mirror.stores.containerd.connection import connect
-from mirror.stores.containerd.pins import LEASE
+from mirror.stores.containerd.pin_lease import LEASE
 from tests.lab.process import run
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -209,6 +210,35 @@ async def test_an_agent_that_restarts_counts_what_it_pinned_and_forgets_what_is_
         assert third <= told
     await node.collect_garbage()
     assert third <= node.content()
+
+
+async def test_the_lease_of_an_earlier_release_is_renewed_while_an_agent_runs_and_then_expires(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pin_lease, "LIFETIME_S", 5.0)
+    monkeypatch.setattr(pin_lease, "RENEWAL_INTERVAL_S", 0.5)
+    monkeypatch.setattr(pins, "SPACE_INTERVAL_S", 0.1)
+    registry = await lab.add_registry()
+    image = await registry.publish("lib/app:v1")
+    node = await add_discarding_node(lab)
+    await node.ctr("leases", "create", f"--id={LEASE}", "--expires=0")
+    async with connect(node.socket) as containerd:
+        for layer in image.layers():
+            await containerd.hold("k8s.io", LEASE, layer)
+        await node.pull(image.name)
+        assert await containerd.lease_expiries("k8s.io") == {LEASE: 0}
+
+        seen: set[float] = set()
+
+        async def is_renewed_twice() -> bool:
+            await node.collect_garbage()
+            assert node.content() == image.objects()
+            seen.add((await containerd.lease_expiries("k8s.io")).get(LEASE, 0))
+            return len(seen - {0}) > 2
+
+        async with running(node, PLENTY):
+            await until(is_renewed_twice, 3 * WAIT_S)
+        await collected(node, lambda: node.content() == image.objects() - set(image.layers()))
 
 
 async def test_an_agent_that_pins_no_more_frees_the_disk(lab: Lab) -> None:

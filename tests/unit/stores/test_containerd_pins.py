@@ -7,6 +7,7 @@ import errno
 import json
 import logging
 import os
+import time
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ from mirror.config.settings.settings import load
 from mirror.core.disk import Disk, DiskGuard, Share, Space
 from mirror.core.oci import OCI_INDEX, Digest
 from mirror.stores import ContentAdded, ContentRemoved
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease
 from mirror.stores.containerd.api.content_pb2 import Info, InfoRequest, InfoResponse
 from mirror.stores.containerd.api.leases_pb2 import (
     AddResourceRequest,
@@ -30,13 +31,17 @@ from mirror.stores.containerd.api.leases_pb2 import (
     CreateResponse,
     DeleteRequest,
     DeleteResourceRequest,
+    Lease,
+    ListRequest,
     ListResourcesRequest,
     ListResourcesResponse,
+    ListResponse,
     Resource,
 )
-from mirror.stores.containerd.client import Absence
+from mirror.stores.containerd.client import EXPIRES_LABEL, Absence
 from mirror.stores.containerd.content import ContentDirectory
-from mirror.stores.containerd.pins import LEASE, Newest, Pin, Pins
+from mirror.stores.containerd.pin_lease import LEASE
+from mirror.stores.containerd.pins import Newest, Pin, Pins
 from mirror.stores.containerd.unpinned import Unpinned
 from tests.waiting import until
 
@@ -50,12 +55,18 @@ NAMESPACES = ("k8s.io", "other")
 
 
 class Leases:
-    """A containerd that knows only leases and `labels`. `held` is by namespace; `failing` calls go wrong first."""
+    """A fake containerd with only leases and `labels`. Its next `failing` calls fail.
+
+    `held` has the content of `LEASE` by namespace, and `others` that of other leases by namespace and name.
+    """
 
     def __init__(self) -> None:
         self.held: dict[str, set[str]] = {}
         self.labels = {"containerd.io/gc.ref.content.config": str(Digest.of(b"config"))}
         self.failing = 0
+        self.others: dict[tuple[str, str], set[str]] = {}
+        self.expiries: dict[tuple[str, str], str] = {}
+        self.after_call: Callable[[], None] = lambda: None
 
     @asynccontextmanager
     async def listen(self, socket: Path) -> AsyncIterator[Leases]:
@@ -65,6 +76,7 @@ class Leases:
             "Delete": (self._delete, DeleteRequest),
             "AddResource": (self._add, AddResourceRequest),
             "DeleteResource": (self._remove, DeleteResourceRequest),
+            "List": (self._list_leases, ListRequest),
             "ListResources": (self._list, ListResourcesRequest),
             "Info": (lambda *_: InfoResponse(info=Info(labels=self.labels)), InfoRequest),
         }
@@ -94,39 +106,59 @@ class Leases:
                 self.failing -= 1
                 await context.abort(grpc.StatusCode.INTERNAL, "it went wrong")
             try:
-                return answer(dict(context.invocation_metadata())["containerd-namespace"], request)
+                response = answer(dict(context.invocation_metadata())["containerd-namespace"], request)
             except KeyError:
                 await context.abort(grpc.StatusCode.NOT_FOUND, "no such lease")
             except FileExistsError:
                 await context.abort(grpc.StatusCode.ALREADY_EXISTS, "there is such a lease")
-            raise AssertionError
+            self.after_call()
+            return response
 
         return call
 
-    def _create(self, namespace: str, _: Message) -> Message:
-        if namespace in self.held:
+    def _content(self, namespace: str, lease: str) -> set[str]:
+        return self.held[namespace] if lease == LEASE else self.others[namespace, lease]
+
+    def _names(self, namespace: str) -> list[str]:
+        return [LEASE] * (namespace in self.held) + [name for where, name in self.others if where == namespace]
+
+    def _create(self, namespace: str, request: Any) -> Message:
+        if request.id in self._names(namespace):
             raise FileExistsError
-        self.held[namespace] = set()
+        self.expiries[namespace, request.id] = request.labels[EXPIRES_LABEL]
+        if request.id == LEASE:
+            self.held[namespace] = set()
+        else:
+            self.others[namespace, request.id] = set()
         return CreateResponse()
 
-    def _delete(self, namespace: str, request: DeleteRequest) -> Message:
+    def _delete(self, namespace: str, request: Any) -> Message:
         if request.id == LEASE:
             del self.held[namespace]
+        else:
+            del self.others[namespace, request.id]
         return Empty()
 
-    def _add(self, namespace: str, request: Message) -> Message:
-        assert isinstance(request, AddResourceRequest)
-        assert (request.id, request.resource.type) == (LEASE, "content")
-        self.held[namespace].add(request.resource.id)
+    def _add(self, namespace: str, request: Any) -> Message:
+        assert request.resource.type == "content"
+        self._content(namespace, request.id).add(request.resource.id)
         return Empty()
 
-    def _remove(self, namespace: str, request: Message) -> Message:
-        assert isinstance(request, DeleteResourceRequest)
-        self.held[namespace].remove(request.resource.id)
+    def _remove(self, namespace: str, request: Any) -> Message:
+        self._content(namespace, request.id).remove(request.resource.id)
         return Empty()
 
-    def _list(self, namespace: str, _: Message) -> Message:
-        return ListResourcesResponse(resources=[Resource(id=digest, type="content") for digest in self.held[namespace]])
+    def _list(self, namespace: str, request: Any) -> Message:
+        digests = self._content(namespace, request.id)
+        return ListResourcesResponse(resources=[Resource(id=digest, type="content") for digest in digests])
+
+    def _list_leases(self, namespace: str, _: Message) -> Message:
+        labels = {name: {EXPIRES_LABEL: self.expiries.get((namespace, name), "")} for name in self._names(namespace)}
+        return ListResponse(leases=[Lease(id=name, labels=each) for name, each in labels.items()])
+
+    def pinned(self, namespace: str) -> set[str]:
+        """What any lease of a namespace holds."""
+        return set().union(*(self._content(namespace, name) for name in self._names(namespace)))
 
 
 def add(root: Path, data: bytes, committed_at: float | None = None) -> Digest:
@@ -291,6 +323,47 @@ async def test_what_an_earlier_run_held_is_counted_by_age_and_released_when_its_
             await until(lambda: leases.held == in_both(old, new))
 
 
+@pytest.mark.parametrize("failing_call", range(1, 20))
+async def test_a_lease_without_an_expiry_is_taken_over_and_no_failure_leaves_a_pin_unheld(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_call: int
+) -> None:
+    monkeypatch.setattr(connection, "RETRY_S_MAX", 0.001)
+    monkeypatch.setattr(pin_lease, "CALLS_MAX", 2)
+    layers = {str(add(tmp_path, bytes([number]))) for number in range(3)}
+    socket, pinned = tmp_path / "sock", []
+    async with Leases().listen(socket) as leases:
+        leases.held, leases.others = {"k8s.io": set(layers)}, {("k8s.io", pin_lease.COLLECTING): set()}
+
+        def record() -> None:
+            pinned.append(leases.pinned("k8s.io"))
+            leases.failing = int(len(pinned) == failing_call)
+
+        leases.after_call = record
+        async with kept(Pins(socket, ["k8s.io"], 1000, ContentDirectory(tmp_path, 60), Absence(socket))):
+            await until(lambda: ("k8s.io", LEASE) in leases.expiries and not leases.others)
+    assert leases.held == {"k8s.io": layers}
+    assert all(each == layers for each in pinned)
+
+
+async def test_a_new_layer_is_pinned_before_a_renewal_has_copied_the_old_ones(tmp_path: Path) -> None:
+    old = [add(tmp_path, bytes([number])) for number in range(5 * pin_lease.CALLS_MAX)]
+    new, pins, copied = add(tmp_path, b"new"), pins_on(tmp_path), []
+    async with Leases().listen(tmp_path / "sock") as leases:
+        leases.held = in_both(*old)
+
+        def record() -> None:
+            renewing = leases.others.get(("k8s.io", pin_lease.RENEWING), ())
+            if len(renewing) == 1:
+                pins.note([ContentAdded(new)])
+            if str(new) in renewing:
+                copied.append(len(renewing))
+
+        leases.after_call = record
+        async with kept(pins):
+            await until(lambda: leases.held == in_both(*old, new) and not leases.others)
+    assert copied[0] == pin_lease.CALLS_MAX + 1
+
+
 @pytest.mark.parametrize("failing", [1, 2, 5, 9])
 async def test_calls_that_fail_are_made_up_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: int
@@ -386,30 +459,54 @@ async def test_a_mistake_in_the_work_is_not_hidden(
         ("auto", 25, 780, 5),
         ("auto", 25, 835, 1),
         ("auto", 25, 850, 0),
-        (Share(12), 25, 755, 10),  # past 85 %, where the kubelet deletes unused images
+        (Share(12), 25, 755, 6),
         (Share(12), 25, 850, 3),
         (Share(12), 25, 890, 0),
     ],
 )
-async def test_the_newest_pins_stay_until_pods_need_the_space(tmp_path, monkeypatch, free_min, limit, others, count):
-    """The disk has 1,000 bytes. Ten layers of ten bytes are pinned, and other files use `others`."""
-    layers = [add(tmp_path, bytes([number]) * 10, committed_at=number) for number in range(10)]
-    socket, measured = tmp_path / "sock", []
+async def test_fresh_pins_stay_until_pods_need_the_space(tmp_path, monkeypatch, free_min, limit, others, count):
+    guard = DiskGuard(free_min, kubelet=True)
+    pins = await settle(tmp_path, monkeypatch, others, count, age_s=100, bytes_max=Share(limit), guard=guard)
+    assert ("disk_free_min" in pins.layers_not_kept) == (count == 0)
+
+
+@pytest.mark.parametrize(
+    ("free_min", "kubelet", "percent", "others", "count"),
+    [
+        ("auto", True, 85, 800, 3),
+        (Share(12), True, 85, 800, 3),
+        (Share(12), True, 85, 840, 0),
+        (Share(7), True, 70, 660, 2),
+        (Share(7), True, 100, 800, 10),
+        (Share(7), False, 85, 800, 10),
+    ],
+)
+async def test_older_pins_give_way_before_the_kubelet_deletes_images(
+    tmp_path, monkeypatch, free_min, kubelet, percent, others, count
+):
+    arguments = {"bytes_max": Share(25), "guard": DiskGuard(free_min, kubelet=kubelet), "image_gc_percent": percent}
+    pins = await settle(tmp_path, monkeypatch, others, count, age_s=3600, **arguments)
+    assert not pins.layers_not_kept
+
+
+async def settle(root, monkeypatch, others: int, count: int, *, age_s: float, **arguments) -> Pins:
+    """Pin ten layers of ten bytes on a disk of 1,000, where other files use `others`. The `count` newest must stay."""
+    layers = [add(root, bytes([number]) * 10, time.time() - age_s + number) for number in range(10)]
+    socket, measured = root / "sock", []
 
     def measure(_):
-        measured.append(1000 - others - 10 * len(leases.held["other"]))
+        measured.append(1000 - others - 10 * len(leases.pinned("other")))
         return Disk(1, Space(1000, 1000), Space(measured[-1], 1000))
 
     monkeypatch.setattr(Disk, "of", measure)
     monkeypatch.setattr("mirror.stores.containerd.pins.SPACE_INTERVAL_S", 0.001)
-    guard = DiskGuard(free_min, kubelet=True)
-    pins = Pins(socket, NAMESPACES, Share(limit), ContentDirectory(tmp_path, 60), Absence(socket), guard=guard)
+    pins = Pins(socket, NAMESPACES, content=ContentDirectory(root, 60), absence=Absence(socket), **arguments)
     async with Leases().listen(socket) as leases:
         leases.held = in_both(*layers)
         async with kept(pins):
-            await until(lambda: len(measured) > 4)
+            await until(lambda: len(measured) > 8)
     assert leases.held == in_both(*layers[10 - count :])
-    assert ("disk_free_min" in pins.layers_not_kept) == (count == 0)
+    return pins
 
 
 @pytest.mark.parametrize(("committed_at", "is_reported"), [(None, True), (1, False)])
