@@ -39,7 +39,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         description="Add the mirror to the hosts.toml files of containerd or Docker, in a marked block: in _default, "
         "which covers every registry, and in each registry's own directory. For podman, write a drop-in for "
         "registries.conf that covers the registries you name. Exit code: 0 done, 1 a file could not be changed and was "
-        "left as it was.",
+        "left as it was, or a program that does not answer holds the agent's port.",
     )
     configure.add_argument(
         "--runtime",
@@ -123,6 +123,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _configure(options: argparse.Namespace) -> int:
     from mirror.config.runtimes import podman
     from mirror.config.runtimes.containerd import Mode
+    from mirror.config.runtimes.silent_port import is_silent
     from mirror.push.registries_file import read_registries
 
     registries = {}
@@ -140,6 +141,14 @@ def _configure(options: argparse.Namespace) -> int:
     except ValueError as error:
         raise SettingsError(f"--registry-ports: {options.registry_ports!r} is not allowed; {error}") from error
     changes: list[Change] = []
+    if is_silent(options.mirror):
+        print(
+            f"A program accepts connections at {options.mirror} and does not answer, so pulls through it would hang. "
+            "The runtime pulls from the registries instead. Stop that program, or give the agent another client_port.",
+            file=sys.stderr,
+        )
+        _report(_bypass_mirror(options, runtimes, registries, ports))
+        return 1
     if "containerd" in runtimes:
         changes += _configure_containerd(options, registries, mode)
     if "docker" in runtimes:
@@ -150,6 +159,27 @@ def _configure(options: argparse.Namespace) -> int:
             raise SettingsError("podman has no mirror for every registry: name some, such as --registry docker.io")
         changes += podman.configure(podman.RegistriesConf(options.registries_conf, options.mirror, names, mode, ports))
     return _report(changes)
+
+
+def _bypass_mirror(
+    options: argparse.Namespace,
+    runtimes: Sequence[str],
+    registries: Mapping[str, str | None],
+    ports: Sequence[RegistryPort],
+) -> list[Change]:
+    """Remove the mirror from the hosts.toml files, except for pushed names: those must never reach a registry."""
+    from mirror.config.runtimes.containerd import Mode
+
+    pushed = {name: url for name, url in registries.items() if url == options.mirror}
+    changes: list[Change] = []
+    if pushed and "containerd" in runtimes:
+        only_pushed = argparse.Namespace(**vars(options) | {"only_named": True, "enable": False})
+        changes += _configure_containerd(only_pushed, pushed, Mode(options.mode))
+    if pushed and "docker" in runtimes:
+        changes += configure_docker(options.mirror, ports, Mode(options.mode), pushed, only_named=True)
+    if not pushed and {"containerd", "docker"} & {*runtimes}:
+        changes += _undo(argparse.Namespace(**vars(options), only_hosts=True))
+    return changes
 
 
 def configure_docker(
@@ -210,8 +240,9 @@ def _configure_containerd(
 ) -> list[Change]:
     """Write where this containerd looks; when it looks nowhere, say so or change that."""
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
+    from mirror.config.runtimes.containerd_advice import advise
     from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
-    from mirror.config.runtimes.containerd_drop_in import enable, is_enabled, lines_to_add
+    from mirror.config.runtimes.containerd_drop_in import enable, is_enabled
 
     def write(certs_dir: Path, *, transfer_service: bool = True) -> list[Change]:
         where = (certs_dir, options.mirror, registries, mode, options.only_named, transfer_service)
@@ -238,11 +269,9 @@ def _configure_containerd(
         if written and not is_rehearsed():
             print("Restart containerd now: it reads its configuration when it starts.", file=sys.stderr)
     elif not found.config_path:
-        lines = lines_to_add(documents, version, certs_dir)
+        advice = advise(file, documents, version, certs_dir)
         print(
-            f"This containerd reads no hosts.toml files, so its pulls bypass the mirror. Add this to {file}\n"
-            f"and restart containerd, or let `skvaller configure --enable` add it:\n\n{lines}",
-            file=sys.stderr,
+            f"This containerd reads no hosts.toml files, so its pulls bypass the mirror.\n{advice}\n", file=sys.stderr
         )
     return changes
 

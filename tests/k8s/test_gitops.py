@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from mirror.cli import main
+from mirror.config.runtimes.containerd import ConfigureOptions, configure
 from tests.k8s.tools import CHART, KUBE_VERSION, ROOT, render
 from tests.waiting import until
 
@@ -32,8 +32,7 @@ def rendered(*arguments: str) -> dict:
 async def cleanup_hook(certs: Path, answer_readiness, *, applied_whole: bool):
     """The hook's container on a configured node, with the environment that a kubelet would give it."""
     async with RawTestServer(answer_readiness) as agent:
-        with pytest.raises(SystemExit, match="0"):
-            main(["configure", "--certs-dir", str(certs), "--mirror", f"http://127.0.0.1:{agent.port}"])
+        configure(ConfigureOptions(certs, f"http://127.0.0.1:{agent.port}"))
         parts = rendered(f"--set=push.enabled=true,hosts.certsDir={certs},ports.client={agent.port}")
         [container] = parts["DaemonSet", "skvaller-cleanup"]["spec"]["template"]["spec"]["containers"]
         [variable] = container["env"]

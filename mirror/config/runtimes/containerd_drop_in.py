@@ -57,7 +57,7 @@ _IMPORTS = re.compile(r"^imports[ \t]*=[ \t]*\[[^\]\n]*\][ \t]*(?:#[^\n]*)?\r?(?
 
 def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
     """What makes this containerd read hosts.toml files, as one adds it to its configuration file."""
-    table = _table(documents, version)
+    table = registry_table(documents, version)
     return f'[plugins.{key_text(table)}.registry]\n  config_path = "{config_path}"\n'
 
 
@@ -106,43 +106,56 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
     last = max((index for index in range(1, len(results)) if results[index] != results[index - 1]), default=0)
     return (
         f"{documents[last][0]} overrides it; set config_path = {value_text(str(config_path))} in "
-        f"[plugins.{key_text(_table(documents, version))}.registry] of that file and restart containerd"
+        f"[plugins.{key_text(registry_table(documents, version))}.registry] of that file and restart containerd"
     )
 
 
-def _version_of(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
-    """The `version` of the configuration file; 0 when it has none."""
+def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
+    """The `version` of the configuration file; 0 if it has none. Without a file, the version to write."""
     if not documents:
         return 3 if version >= (2, 0) else 2
     return int(documents[0][1].get("version") or 0)
 
 
-def _table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
-    number = _version_of(documents, version)
+def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
+    """The name of the plugin under whose table this containerd reads `registry` in these files."""
+    number = file_version(documents, version)
     if version >= (2, 0):
         return OLDER if number == 2 else IMAGES
     return OLDER if number >= 2 else OLDEST
+
+
+def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
+    """What the operator must remove before `config_path` can be set; empty if nothing."""
+    registries = _whole_plugin(documents, version)["registry"].get("configs") or {}
+    if effective(documents, version).has_mirrors or any((each or {}).get("tls") for each in registries.values()):
+        return (
+            "containerd's configuration has `mirrors` or `configs` with `tls` for registries, and does not serve pods "
+            "when config_path is set as well: move them to hosts.toml files first"
+        )
+    return ""
+
+
+def _whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version) -> dict[str, Any]:
+    """The plugin's table that a drop-in has to repeat. It is empty for containerd 2, which merges tables."""
+    table = registry_table(documents, version)
+    plugin: dict[str, Any] = {"registry": {}}
+    if version < (2, 0):
+        for _, document in documents:
+            plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
+    return plugin
 
 
 def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
     old = read(drop_in)
     if old is not None and not old.startswith(_MADE):
         raise FileTextError("the file exists and Skvaller did not write it; move it away")
-    table = _table(others, version)
-    plugin: dict[str, Any] = {"registry": {}}
-    if version < (2, 0):
-        for _, document in others:
-            plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
-    if effective(others, version).has_mirrors or any(
-        (each or {}).get("tls") for each in (plugin["registry"].get("configs") or {}).values()
-    ):
-        raise FileTextError(
-            "containerd's configuration has `mirrors` or `configs` with `tls` for registries, and does not serve pods "
-            "when config_path is set as well: move them to hosts.toml files first"
-        )
+    if reason := conflict(others, version):
+        raise FileTextError(reason)
+    table, plugin = registry_table(others, version), _whole_plugin(others, version)
     plugin["registry"] = plugin["registry"] | {"config_path": str(config_path)}
     made = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
-    number = _version_of(others, version)
+    number = file_version(others, version)
     new = "".join(
         [
             f"{_MADE}{made}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
@@ -161,7 +174,7 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
 def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version) -> Change:
     text = read(file)
     if text is None:
-        create(file, f"{_BEGIN}version = {_version_of((), version)}\nimports = [{value_text(str(drop_in))}]\n{_END}")
+        create(file, f"{_BEGIN}version = {file_version((), version)}\nimports = [{value_text(str(drop_in))}]\n{_END}")
         return Change(file, Action.CREATED)
     before = _parse(text)
     imports = [str(each) for each in before.get("imports") or ()]

@@ -1,0 +1,31 @@
+"""Detects a program that holds the agent's client port and never answers.
+
+A runtime falls back to the registry when the mirror refuses the connection or sends an error. If the mirror accepts the
+connection and stays silent, the pull hangs for minutes. So `skvaller configure` keeps runtimes away from such a port.
+"""
+
+from __future__ import annotations
+
+import socket
+from ipaddress import ip_address
+from typing import Final
+from urllib.parse import urlsplit
+
+ANSWER_S_MAX: Final = 10.0
+"""A starting agent on a busy node answers sooner, and a stalled one closes its port after three seconds."""
+
+
+def is_silent(url: str) -> bool:
+    """Whether a request to a URL on loopback gets neither an answer nor an error. Other URLs are not contacted."""
+    try:
+        parts = urlsplit(url)
+        if parts.scheme != "http" or not (
+            parts.hostname == "localhost" or ip_address(parts.hostname or "").is_loopback
+        ):
+            return False
+        with socket.create_connection((parts.hostname, parts.port or 80), ANSWER_S_MAX) as connection:
+            connection.sendall(f"GET /livez HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
+            connection.recv(4096)
+    except (OSError, ValueError) as error:
+        return isinstance(error, TimeoutError)
+    return False

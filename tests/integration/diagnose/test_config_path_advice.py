@@ -1,0 +1,116 @@
+"""The advice for a missing `config_path`, followed word for word on real files, with a real containerd as the judge."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from mirror.config.runtimes.containerd_advice import advise
+from mirror.config.runtimes.containerd_config import IMAGES, OLDER, load
+from tests.lab.fetch_containerd import version
+from tests.lab.process import run
+
+if TYPE_CHECKING:
+    from tests.lab import Lab
+
+pytestmark = pytest.mark.both_containerds
+
+CRI = f'plugins."{OLDER}"'
+LOGIN = 'registry.configs."registry.test".auth]\nusername = "alice"\n'
+FILES = {
+    "no file": {},
+    "an empty file": {"config.toml": ""},
+    "containerd config default": {"config.toml": "DEFAULT"},
+    "the default with CRLF": {"config.toml": "DEFAULT_CRLF"},
+    "only a version, and no final newline": {"config.toml": "version = 2"},
+    "the plugin's table": {"config.toml": f"version = 2\n[{CRI}]\nmax_concurrent_downloads = 5\n"},
+    "an empty registry table": {"config.toml": f"version = 2\n[{CRI}.registry] # ours\n[{CRI}.cni]\n"},
+    "a table below the registry table": {"config.toml": f"version = 2\n[{CRI}.{LOGIN}"},
+    "the newer table in an older file": {"config.toml": f'version = 2\n[plugins."{IMAGES}".{LOGIN}'},
+    "a misplaced setting": {"config.toml": f'[{CRI}.registry]\nconfig_path = "/misplaced"\n'},
+    "an import with the plugin's table": {
+        "config.toml": 'version = 2\nimports = ["HERE/more.toml"]\n',
+        "more.toml": f"version = 2\n[{CRI}]\nmax_concurrent_downloads = 5\n",
+    },
+    "an import with an empty config_path": {
+        "config.toml": f'version = 2\nimports = ["HERE/more.toml"]\n[{CRI}.registry]\nconfig_path = ""\n',
+        "more.toml": f'version = 2\n[{CRI}.registry]\nconfig_path = ""\n',
+    },
+}
+
+
+def containerd() -> tuple[int, ...]:
+    return tuple(map(int, version().split(".")))
+
+
+def follow(advice: str) -> None:
+    """Edit the file as the advice says."""
+    instruction, _, lines = advice.partition("\n\n")
+    found = re.match(r"(Create|Add|Replace|Insert)\D*?(?:line (\d+) of )?(/\S+\.toml)", instruction)
+    assert found, advice
+    verb, number, file = found[1], int(found[2] or 0), Path(found[3])
+    old = [] if verb == "Create" else file.read_bytes().decode().split("\n")
+    start, end = {"Replace": (number - 1, number), "Insert": (number, number)}.get(verb, (len(old), len(old)))
+    file.write_text("\n".join([*old[:start], lines, *old[end:]]))
+
+
+async def plugins(file: Path) -> dict[str, Any]:
+    return tomllib.loads(await run("containerd", "--config", file, "config", "dump"))["plugins"]
+
+
+async def test_containerd_starts_and_reads_hosts_files_after_each_advice(lab: Lab, tmp_path: Path) -> None:
+    registry = await lab.add_registry()
+    image = await registry.publish("lib/app:v1", [1000])
+    [node] = await lab.add_nodes(1)
+    default = await run("containerd", "config", "default")
+    # The NRI plugin of every containerd would bind the same socket.
+    private_run = (
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        'mount -t tmpfs none /run && mount -t tmpfs none /opt && exec "$@"',
+        "sh",
+    )
+    for number, (name, files) in enumerate(FILES.items()):
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        for file, text in files.items():
+            text = text.replace("DEFAULT_CRLF", default.replace("\n", "\r\n")).replace("DEFAULT", default)  # noqa: PLW2901
+            (directory / file).write_text(text.replace("HERE", str(directory)))
+        file = directory / "config.toml"
+        before = str(await plugins(file)) if files else ""
+
+        follow(advise(file, load(file, containerd()) if files else [], containerd(), node.certs_d))
+
+        after = str(await plugins(file))
+        for kept in ("alice", "'max_concurrent_downloads': 5"):
+            assert (kept in after) == (kept in before), name
+        await node.containerd.stop()
+        paths = (f"--root={node.root}", f"--state={node.directory}/state", f"--address={node.socket}")
+        node.containerd = node.process(f"containerd-{number}", [*private_run, "containerd", f"--config={file}", *paths])
+        await node.start()
+        registry.forget()
+        await node.pull(image.name)  # only the hosts.toml file says where this registry is
+        assert registry.exchanges, name
+
+
+def test_the_advice_names_a_conflicting_setting_and_has_no_line_to_copy(tmp_path: Path) -> None:
+    file = tmp_path / "config.toml"
+    file.write_text(f'version = 2\n[{CRI}.registry.mirrors."registry.test"]\nendpoint = ["https://cache.test"]\n')
+    advice = advise(file, load(file, containerd()), containerd(), tmp_path)
+    assert "move them to hosts.toml files first" in advice
+    assert "config_path =" not in advice
+
+
+async def test_the_advice_for_an_inline_table_is_to_edit_that_table(tmp_path: Path) -> None:
+    file = tmp_path / "config.toml"
+    file.write_text(f'version = 2\n[{CRI}]\nregistry = {{config_path = ""}}\n')
+    advice = advise(file, load(file, containerd()), containerd(), Path("/wanted"))
+    assert advice.startswith(f'Set config_path = "/wanted" in the existing table [{CRI}.registry] in {file},')
+    file.write_text(file.read_text().replace('""', '"/wanted"'))
+    assert "/wanted" in str(await plugins(file))
