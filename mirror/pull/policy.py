@@ -94,6 +94,8 @@ class RegistryPolicy:
     unreachable: Unreachable = Unreachable.CLOSED
     deleted: Deleted = Deleted.FAIL
     refused: Refused = Refused.FAIL
+    authorize_is_set: bool = field(default=False, compare=False)
+    """Whether the operator chose `authorize`. Otherwise the agent warns when it shares private images."""
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
         """Whether an object of a repository is mirrored; None stands for the repository's lists.

@@ -20,6 +20,7 @@ from mirror.admin.doctor.storage import (
 )
 from mirror.admin.doctor.unpacking import check_igzip, check_snapshotter
 from mirror.config.runtimes.certs_dirs import split
+from mirror.config.runtimes.containerd_advice import RESTART
 from mirror.config.runtimes.containerd_config import IMAGES, OLDER
 from mirror.config.runtimes.toml_text import key_text
 
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     Check = Callable[[NodeFacts], Iterator[Finding]]
 
 FALLS_BACK: Final = "The runtime pulls directly from the registry."
-RESTART: Final = "and restart containerd (running containers are not affected)"
 
 
 def diagnose(facts: NodeFacts) -> list[Finding]:
@@ -207,13 +207,17 @@ def check_second_store(facts: NodeFacts) -> Iterator[Finding]:
 def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
     """Does the runtime read the hosts.toml files that we write?"""
     config = facts.config
+    if config is None and facts.probe.asked:
+        yield Finding("config_path", Level.OK, "containerd reads hosts.toml files, as the test pull shows.")
+        return
     if config is None:
         yield Finding(
             "config_path",
             Level.UNKNOWN,
             f"containerd's configuration cannot be read: {facts.config_error}",
             "Only the test pull shows whether containerd reads hosts.toml files.",
-            "Give the file with --containerd-config. It is not mounted in the pod: run doctor on the node to check it.",
+            "Give the file with --containerd-config. In a pod, read the log of the `hosts` container, and compare "
+            "hosts.certsDir with the config_path that `containerd config dump` prints on the node.",
         )
         return
     for place in config.misplaced:
@@ -222,7 +226,9 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
             Level.WARNING if config.config_path else Level.PROBLEM,
             f"config_path is set in {place}, where {facts.runtime.text or 'this containerd'} does not look.",
             "containerd silently ignores tables that it does not know.",
-            f"Set it in {_registry_table(facts)} {RESTART}.",
+            f"Delete that setting. containerd uses {_paths(facts)}."
+            if config.config_path
+            else _config_path_remedy(facts),
         )
     if not config.config_path and not config.misplaced:
         yield Finding(
@@ -231,9 +237,7 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
             "config_path is not set in containerd's configuration"
             + (" (but the older `mirrors` are)." if config.has_mirrors else "."),
             f"containerd reads no hosts.toml. {FALLS_BACK}",
-            f'Run `skvaller configure --enable`, or set config_path = "{facts.certs_dir}" in {_registry_table(facts)}'
-            + (" instead of `mirrors`" if config.has_mirrors else "")
-            + f" {RESTART}.",
+            _config_path_remedy(facts),
         )
     elif config.config_path and not {*split(facts.certs_dir)} <= {*config.config_path}:
         yield Finding(
@@ -252,9 +256,7 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
             + (", the default)" if config.is_default else ")")
             + ", and containerd's transfer service pulls.",
             f"The transfer service treats the list as one path, which does not exist. {FALLS_BACK}",
-            "Run `skvaller configure`, which creates that path (in the chart: leave hosts.certsDir empty). Or set "
-            f'config_path = "{split(facts.certs_dir)[0]}" alone in {_registry_table(facts)}, or use_local_image_pull = '
-            f"true above it, {RESTART}.",
+            "Run `skvaller configure`, which creates that path (in the chart: leave hosts.certsDir empty).",
         )
     elif config.config_path:
         yield Finding("config_path", Level.OK, f"containerd reads hosts.toml files in {_paths(facts)}.")
@@ -494,11 +496,20 @@ def check_private(facts: NodeFacts) -> Iterator[Finding]:
                 + (", and so can other nodes by digest." if rule["authorize"] == "open" else "."),
                 "For private images, remove them from hosts.toml: the agent forwards the runtime's credentials.",
             )
+    for registry, repository in facts.unprotected.items():
+        yield Finding(
+            "private",
+            Level.WARNING,
+            f"Private images of {registry}, such as {repository}, are shared without protection.",
+            "Any pod can run them without a pull secret, and its kubelet can then record them as open to all pods.",
+            'Add this to the settings of all nodes (in the chart: the value `config`). To accept the risk, write '
+            f'"open" instead.\n\n[registries."{registry}"]\nauthorize = "upstream"',
+        )
     if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
         yield Finding(
             "private", Level.OK, f"Only clients that the registry authorizes get images of {', '.join(protected)}."
         )
-    elif rules:
+    elif rules and not facts.unprotected:
         yield Finding(
             "private",
             Level.OK,
@@ -538,10 +549,14 @@ DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
 STORAGE_CHECKS: Final[tuple[Check, ...]] = (check_disks, check_push_here, check_push_capacity, check_copies)
 
 
-def _registry_table(facts: NodeFacts) -> str:
+def _config_path_remedy(facts: NodeFacts) -> str:
+    """The advice for this node's files, or a general one if they could not be read."""
     assert facts.config is not None
     table = facts.config.table or (IMAGES if facts.runtime.version >= (2, 0) else OLDER)
-    return f"[plugins.{key_text(table)}.registry]"
+    instead = " instead of `mirrors`" if facts.config.has_mirrors else ""
+    return facts.config_path_advice or (
+        f'Set config_path = "{split(facts.certs_dir)[0]}" in [plugins.{key_text(table)}.registry]{instead} {RESTART}.'
+    )
 
 
 def _paths(facts: NodeFacts) -> str:

@@ -122,3 +122,5 @@ class NodeFacts:
     settings_error: str = ""
     pushed: Mapping[str, Any] = field(default_factory=dict)
     full_directories: tuple[Mapping[str, str], ...] = ()
+    config_path_advice: str = ""
+    unprotected: Mapping[str, str] = field(default_factory=dict)

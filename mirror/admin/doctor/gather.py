@@ -24,6 +24,7 @@ from mirror.config.reload import POLL_S
 from mirror.config.runtimes.atomic_files import FILE_BYTES_MAX
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
 from mirror.config.runtimes.combined_dir import place
+from mirror.config.runtimes.containerd_advice import advise
 from mirror.config.runtimes.containerd_config import DEFAULT_CONFIG_PATH, ConfigFileError, effective, load
 from mirror.config.runtimes.existing_hosts import read_capabilities
 from mirror.config.runtimes.podman import REGISTRIES_CONF, drop_in, review
@@ -83,14 +84,19 @@ async def gather(places: Places) -> NodeFacts:
         await asyncio.sleep(wait_s)
         agent, error, foreign = await _ask_agent(places.agent_url)
     socket = places.socket or Path((agent or {}).get("containerd_socket") or DEFAULT_SOCKET)
-    config, config_error = _read_config(places.config, await ask_version(socket))
+    version = await ask_version(socket)
+    config, config_error = _read_config(places.config, version)
     read = config.config_path if config else ()
-    certs_dir = places.certs_dir or Path(":".join(map(str, read)) or DEFAULT_CONFIG_PATH)
+    # A pod cannot always see containerd's configuration, but the chart passes the directories to the agent.
+    assumed = None if config else os.environ.get("SKVALLER_REGISTRIES_DIR")
+    certs_dir = places.certs_dir or Path(":".join(map(str, read)) or assumed or DEFAULT_CONFIG_PATH)
+    advice = _advise(places.config, version, places.certs_dir or split(certs_dir)[0]) if config and not read else ""
     hosts = _read_hosts(certs_dir)
     runtime, probe = await _ask_runtime(socket, None if agent is None else places.agent_url, hosts)
     seen = await _ask_reach(places.agent_url) if agent is not None else {}
-    questions = ("same-registries", "pushed", "disks")
-    same, pushed, disks = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
+    questions = ("same-registries", "pushed", "disks", "private-images")
+    answers = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
+    same, pushed, disks, private = answers
     return NodeFacts(
         agent_url=places.agent_url,
         agent=agent,
@@ -99,6 +105,7 @@ async def gather(places: Places) -> NodeFacts:
         runtime=runtime,
         config=config,
         config_error=config_error,
+        config_path_advice=advice,
         certs_dir=certs_dir,
         combined_dir=place(read).is_dir(),
         hosts=hosts,
@@ -110,6 +117,7 @@ async def gather(places: Places) -> NodeFacts:
         old_layout=_old_layout(agent or {}),
         unknown_images=tuple(same.get("unknown", ())),
         pushed=pushed,
+        unprotected=private.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
         **(seen or await _look_around(agent or {})),
     )
@@ -227,6 +235,13 @@ def _read_config(file: Path, version: tuple[int, ...]) -> tuple[Effective | None
         return None, str(error)
     except (ValueError, TypeError, AttributeError) as error:
         return None, f"{file} is not a valid containerd configuration: {error}"
+
+
+def _advise(file: Path, version: tuple[int, ...], config_path: Path) -> str:
+    try:
+        return advise(file, load(file, version), version, config_path)
+    except ConfigFileError:  # the file has changed since `_read_config`
+        return ""
 
 
 def _read_hosts(certs_dir: Path) -> tuple[HostsFile, ...] | None:

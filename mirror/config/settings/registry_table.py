@@ -260,7 +260,7 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
         rules[key] = tuple(_repository_pattern(name, pattern) for pattern in rules[key])
     if "tag_rules" in rules:
         rules["tag_rules"] = tuple((_repository_pattern(name, pattern), rule) for pattern, rule in rules["tag_rules"])
-    policy = replace(RegistryPolicy(), **rules)
+    policy = replace(RegistryPolicy(), **rules, authorize_is_set="authorize" in rules)
     place = {key: value for key, value in values.items() if key in PLACE_KEYS}
     if not place:
         return RegistrySettings(policy)

@@ -84,6 +84,7 @@ async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
     assert (code, levels(findings, "probe"), levels(findings, "config_path")) == (2, {"problem"}, {"problem"})
     said = findings["config_path"][0]["what"]
     assert ("/etc/containerd/certs.d" if containerd() >= (2, 2) else "not set") in said
+    assert findings["config_path"][0]["remedy"].startswith("Replace line") == (containerd() < (2, 2))
 
     # Several directories, of which the transfer service makes one that is not there.
     await change(one, 'config_path = ""', f'config_path = "{one.certs_d}:/nowhere"')

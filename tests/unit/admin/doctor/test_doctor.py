@@ -87,6 +87,10 @@ def test_a_node_on_which_all_is_well_has_no_findings_but_good_ones() -> None:
     ]
 
 
+def test_a_configuration_that_a_pod_cannot_see_is_fine_if_the_test_pull_worked() -> None:
+    assert {finding.level for finding in diagnose(replace(WELL, config=None, config_error="missing"))} == {Level.OK}
+
+
 # What is wrong, the check that finds it, how bad it is, and words of the finding: of what is wrong and of the remedy.
 WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
     "two clusters that share a secret": (
@@ -234,6 +238,13 @@ WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
         "`mirrors`",
         "instead of `mirrors`",
     ),
+    "config_path unset, with advice for the node's file": (
+        replace(WELL, config=config(config_path=()), config_path_advice="Replace line 7"),
+        "config_path",
+        Level.PROBLEM,
+        "not set",
+        "Replace line 7",
+    ),
     "another config_path": (
         replace(WELL, config=config(config_path=(Path("/else"),))),
         "config_path",
@@ -246,14 +257,14 @@ WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
         "config_path",
         Level.PROBLEM,
         "transfer service",
-        "use_local_image_pull",
+        "`skvaller configure`",
     ),
     "the default has several directories": (
         replace(WELL, config=config(config_path=(CERTS, Path("/else")), transfer_service=True, is_default=True)),
         "config_path",
         Level.PROBLEM,
         "the default",
-        f'"{CERTS}" alone',
+        "hosts.certsDir",
     ),
     "a table that this containerd does not read": (
         replace(WELL, config=config(config_path=(), misplaced=("[x] in f",))),
@@ -263,7 +274,7 @@ WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
         "restart",
     ),
     "a configuration that cannot be read": (
-        replace(WELL, config=None, config_error="denied"),
+        replace(WELL, config=None, config_error="denied", probe=Probe(asked=False)),
         "config_path",
         Level.UNKNOWN,
         "denied",
