@@ -17,8 +17,8 @@ ORDER = {
     "mirror.admin": "doctor page api",
     "mirror.config": "reload installation runtimes settings",
     "mirror.pull": """
-        admission tag_resolution offline_listings authorization docker_referrers provenance policy_overview
-        complete_images sources outages oci_api policy
+        admission private_images tag_resolution offline_listings authorization docker_referrers provenance
+        policy_overview complete_images sources outages oci_api policy
     """,
     "mirror.p2p": "coordination pieces transfers peers cluster discovery",
     "mirror.core": """

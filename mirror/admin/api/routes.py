@@ -13,6 +13,7 @@
     GET /-/api/pulls?after=0&limit=100    the latest objects that were given, from where, and why from there
     GET /-/api/reach                      whether this node and others reach each other (`connectivity`)
     GET /-/api/same-registries            tags that others verified at a registry that is not the one asked here
+    GET /-/api/private-images             registries whose private images are shared without protection
     GET /-/api/disks                      the agent's directories that have no free space
     GET /-/api/settings                   this agent's settings, without secrets
     GET /-/api/events                     what changes, as server-sent events (`mirror.admin.api.events`)

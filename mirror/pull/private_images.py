@@ -1,0 +1,148 @@
+"""Warns when nodes share private images of a registry that no rule protects.
+
+Without `authorize = "upstream"`, any pod can get such an image from the mirror. A kubelet that checks credentials for
+the images it already has (`KubeletEnsureSecretPulledImages`) then records the image as open to all pods, and that
+record outlasts the mirror.
+
+A client's credentials do not show that an image is private: public images need tokens too. So after a pull with
+credentials, the agent requests the manifest once more without any. This costs at most three small requests for each
+repository, and none once a registry is known to have private images. It never delays a pull.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import random
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import orjson
+
+from mirror.core.content.source import Request
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.oci import Kind
+from mirror.pull.policy import Deleted
+from mirror.upstream.challenge import Challenge, is_basic
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.core.content.source import Content, Source
+    from mirror.core.oci import Descriptor, Repository
+    from mirror.pull.policy import Policy
+    from mirror.upstream.source import Upstream
+
+TOKEN_DELAY_S: Final = (60.0, 300.0)
+"""The range of the random delay before a pull with a token is checked. Most such images are public, and the checks of
+many nodes must not add to a rollout's requests. A pull with a password is checked at once."""
+CHECK_S_MAX: Final = 5.0
+"""The time limit for one check. `skvaller doctor` waits for it."""
+REPOSITORIES_MAX: Final = 1024
+"""The most repositories that an agent checks between two starts."""
+CHECKS_AT_ONCE_MAX: Final = 4
+
+log = logging.getLogger("mirror.authorization")
+
+
+class PrivateImages:
+    """Passes requests by digest to `source`, and checks in the background whether their repositories are private."""
+
+    def __init__(self, source: Source, upstream: Upstream, policy: Callable[[], Policy]) -> None:
+        self._source = source
+        self._upstream = upstream
+        self._policy = policy
+        self._checks: dict[Repository, asyncio.Task[None]] = {}
+        self._hurry = asyncio.Event()
+        self._rng = random.Random()  # noqa: S311 (spreads load)
+        self._slots = asyncio.Semaphore(CHECKS_AT_ONCE_MAX)
+        self._found: dict[str, Repository] = {}  # one private repository of each registry
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        return await self._source.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. For a manifest that was requested with credentials, schedule a check."""
+        content = await self._source.open(request)
+        repository, authorization = request.repository, request.authorization
+        is_new = repository not in self._checks and len(self._checks) < REPOSITORIES_MAX
+        is_candidate = is_new and request.kind is Kind.MANIFEST and self._needs_check(repository.registry)
+        if is_candidate and authorization and not _is_anonymous(authorization):
+            delay_s = 0 if is_basic(authorization) else self._rng.uniform(*TOKEN_DELAY_S)
+            anonymous = Request(repository, Kind.MANIFEST, request.digest, accept=request.accept)
+            self._checks[repository] = asyncio.create_task(self._check(anonymous, delay_s, self._hurry))
+        return content
+
+    async def answer(self, _query: object) -> object:
+        """For the local API: run the pending checks now, and name one private repository of each open registry."""
+        if pending := [task for task in self._checks.values() if not task.done()]:
+            hurry, self._hurry = self._hurry, asyncio.Event()
+            hurry.set()
+            await asyncio.wait(pending, timeout=CHECK_S_MAX)
+        return {"unprotected": {name: each.name for name, each in self._found.items() if self._is_open(name)}}
+
+    async def aclose(self) -> None:
+        """Cancel the pending checks."""
+        tasks = list(self._checks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _is_open(self, registry: str) -> bool:
+        """Whether a registry is unprotected only because the operator has not decided."""
+        policy = self._policy()
+        return not policy.is_protected(registry) and not policy.of(registry).authorize_is_set
+
+    def _needs_check(self, registry: str) -> bool:
+        return registry not in self._found and self._is_open(registry)
+
+    async def _check(self, request: Request, delay_s: float, hurry: asyncio.Event) -> None:
+        repository, registry = request.repository, request.repository.registry
+        with suppress(TimeoutError):
+            await asyncio.wait_for(hurry.wait(), delay_s)
+        try:
+            async with self._slots, asyncio.timeout(CHECK_S_MAX):
+                is_private = self._needs_check(registry) and await self._is_private(request)
+        except (SourceError, TimeoutError):
+            del self._checks[repository]  # the next pull schedules another check
+            return
+        if is_private and self._needs_check(registry):
+            self._found[registry] = repository
+            log.warning(
+                "%s is private, but any pod or process on any node can pull it through the mirror. To protect the "
+                'images of this registry, add to the settings of all nodes: registries."%s".authorize = "upstream"',
+                repository,
+                registry,
+            )
+
+    async def _is_private(self, request: Request) -> bool:
+        """Whether the registry refuses a manifest to an anonymous client. Raises `SourceError` if that is unknown."""
+        registry = request.repository.registry
+        try:
+            try:
+                await self._upstream.authorize(request)
+            except RefusedError as refusal:
+                challenge = Challenge.find(refusal.headers)
+                if challenge is None:
+                    raise
+                token = await self._upstream.try_token(registry, challenge)
+                if token is None:
+                    raise UnavailableError("the token server sent no token") from refusal
+                await self._upstream.authorize(replace(request, authorization=f"Bearer {token}"))
+        except RefusedError as refusal:
+            # Some registries hide private repositories behind a 404. With `keep`, it can also mean a deleted image.
+            is_hidden = refusal.status == 404 and self._policy().of(registry).deleted is not Deleted.KEEP
+            return is_hidden or refusal.status in {401, 403}
+        return False
+
+
+def _is_anonymous(authorization: str) -> bool:
+    """Whether a header has a JWT with an empty subject, as Docker Hub and Harbor issue to anonymous clients."""
+    try:
+        _, claims, _ = authorization.split(".")
+        return bool(orjson.loads(base64.urlsafe_b64decode(f"{claims}=="))["sub"] == "")
+    except (ValueError, LookupError, TypeError):
+        return False
