@@ -15,13 +15,17 @@ STEP_BYTES = 64 * 1024
 
 @dataclass
 class Reply:
-    """A response before it is sent. `part` is the range that was requested, and `cut_at` ends the body early."""
+    """A response before it is sent. `part` is the range that was requested, and `cut_at` ends the body early.
+
+    `rate` replaces the registry's rate for this reply.
+    """
 
     status: int
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | memoryview = b""
     part: ByteRange | None = None
     cut_at: int | None = None
+    rate: float | None = None
 
 
 @dataclass
@@ -102,12 +106,13 @@ class RangedRegistry:
         writer.write("\r\n".join([f"HTTP/1.1 {reply.status} X", *fields, "", ""]).encode())
         body, link = reply.body[: reply.cut_at], None if self.one_link else writer
         clock = asyncio.get_running_loop().time
+        step_bytes = int(reply.rate / 10) if reply.rate else STEP_BYTES
         self.sending += 1
         self.most_sending = max(self.most_sending, self.sending)
         try:
-            for start in range(0, len(body), STEP_BYTES):
-                step = body[start : start + STEP_BYTES]
-                self._due[link] = max(self._due.get(link, 0), clock()) + len(step) / self.rate
+            for start in range(0, len(body), step_bytes):
+                step = body[start : start + step_bytes]
+                self._due[link] = max(self._due.get(link, 0), clock()) + len(step) / (reply.rate or self.rate)
                 await asyncio.sleep(self._due[link] - clock())
                 await writer.drain()
                 writer.write(step)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from mirror.core.disk import FreeMin, Share
 from mirror.core.oci import InvalidReferenceError, image_name
@@ -185,6 +185,14 @@ def read_count(text: str) -> int:
     if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 100_000:
         raise ValueError("a number, 1 to 99999")
     return int(text)
+
+
+def read_count_or_auto(text: str) -> int | Literal["auto"]:
+    """Parse a positive number, or `auto`."""
+    try:
+        return "auto" if text == "auto" else read_count(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or auto") from None
 
 
 def read_percent(text: str) -> int:

@@ -96,6 +96,7 @@ class RegistryPolicy:
     refused: Refused = Refused.FAIL
     authorize_is_set: bool = field(default=False, compare=False)
     """Whether the operator chose `authorize`. Otherwise the agent warns when it shares private images."""
+    parallel_ranges: bool | None = None
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
         """Whether an object of a repository is mirrored; None stands for the repository's lists.

@@ -5,7 +5,7 @@ for a layer, and one more each time that the URL expires. If the client's token 
 is tried. For a private image that fails, and only the runtime can log in again (`mirror.core.content.resuming`). So if
 a token states its expiry, the download returns to one stream in time.
 
-Source: RFC 9110 section 14 (range requests); RFC 9211 (Cache-Status).
+Source: RFC 9110 section 14 (range requests).
 """
 
 from __future__ import annotations
@@ -37,26 +37,11 @@ ATTEMPTS_MAX: Final = 4
 """How often a stream is requested from a server that answers with errors."""
 RETRY_S_MAX: Final = 20.0
 
-_CACHE_HEADERS: Final = ("Cache-Status", "X-Cache", "X-Cache-Status", "X-Proxy-Cache")
 _EXPIRES: Final = re.compile(r"[?&](x-amz-|x-goog-)?expires=([0-9]{1,12})(?:&|$)", re.IGNORECASE)
-_MISS: Final = re.compile(r"miss|expired|fwd=", re.IGNORECASE)
 
 
 class BadRangeError(UnavailableError):
     """The server ignored, refused or changed a range."""
-
-
-def offers_ranges(response: Response, *, is_mirror: bool) -> bool:
-    """Whether the server of a response takes ranges, and has the whole blob.
-
-    A cache that is still filling would download the blob again for each range. distribution's proxy sends no
-    Accept-Ranges until it has the blob. An HTTP cache passes that header on, and need not report a miss, so a
-    configured mirror has to report a hit. A redirect to another server shows that the blob is in storage.
-    """
-    if response.status != 206 and response.headers.get("Accept-Ranges", "").lower() != "bytes":
-        return False
-    cache = " ".join(value for name in _CACHE_HEADERS for value in response.headers.getall(name))
-    return bool(response.other_origin) or not (_MISS.search(cache) or (is_mirror and "hit" not in cache.lower()))
 
 
 class BlobUrl:

@@ -7,11 +7,16 @@ The reader sees one ordered body. A download starts as the *stream* that the cli
 |---|---|
 | the stream reaches the first range | closes the stream, if the range has begun and their overlap is equal |
 | the ramp is back at one connection, or no memory is left | continues in one stream after the last range |
+| a range lags far behind the others | requests its rest again, on another connection |
+| all ranges together are slower than the stream was | drops them, and continues in one stream |
 | a range fails | drops the later ranges, and continues in one stream from there |
 | a 429, or an ignored, changed or late range | does the same, and that registry gets no ranges for `REFUSED_S` |
 | a stream fails | raises, and `mirror.core.content.resuming` finds another source |
 
 So a server that cannot serve ranges costs one request, and its first response is never given up.
+
+Ranges are cheap for a blob store or a CDN. A registry or cache that serves blobs itself may read the whole blob, or
+check a password, for each range, and a client cannot see that. `Downloads.should_split` therefore decides by rule.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from weakref import WeakSet
 from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.upstream.blob_url import BadRangeError
-from mirror.upstream.ramp import Progress, Ramp
+from mirror.upstream.ramp import CONNECTIONS_MAX, Progress, Ramp
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -56,6 +61,10 @@ BACKLOG_BYTES_MAX: Final = 2 * 1024 * 1024
 LATE_S: Final = 2.5
 """How long the stream waits for the first range to begin. A cache that is still filling holds it back for longer."""
 REFUSED_S: Final = 600.0
+CHECK_S: Final = 0.25
+"""How often the speed of the ranges is checked while the reader waits for one."""
+REPEATS_MAX: Final = 2
+"""How often a range that lags is requested again."""
 
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it, and needs it
 
@@ -66,11 +75,23 @@ def is_worth_splitting(request: Request, positions: range) -> bool:
 
 
 class Downloads:
-    """What the downloads of one node share. Each uses up to `connections_max` connections."""
+    """The memory, byte counts and rules that the downloads of one node share.
 
-    def __init__(self, connections_max: int, peer_bytes: Callable[[], int]) -> None:
+    `connections_max` is the operator's limit for each download, or None for `CONNECTIONS_MAX`. `rule` returns whether
+    the operator has turned ranges on or off for a registry. `peer_bytes` returns the running total of the downloads
+    from peers, which use the same link.
+    """
+
+    def __init__(
+        self,
+        connections_max: int | None,
+        peer_bytes: Callable[[], int],
+        rule: Callable[[str], bool | None] = lambda _registry: None,
+    ) -> None:
         self._peer_bytes = peer_bytes
-        self.connections_max = connections_max
+        self._rule = rule
+        self._is_on_everywhere = connections_max is not None
+        self.connections_max = connections_max or CONNECTIONS_MAX
         self.received_bytes = 0
         """The running total of all downloads from registries, including those in one stream."""
         self.responses: WeakSet[Response] = WeakSet()
@@ -87,8 +108,21 @@ class Downloads:
         """The running total of all that the agent has received over the node's link, from registries and peers."""
         return self.received_bytes + sum(each.unread for each in self.responses) + self._peer_bytes()
 
+    def should_split(self, request: Request, response: Response) -> bool:
+        """Whether the download that `response` has begun may continue in ranges.
+
+        The registry's rule takes precedence. Without one, ranges are used if the operator has set a number of
+        connections, if the response came from another server, or if the client would request ranges there anyway.
+        """
+        registry = request.repository.registry
+        is_wanted = self._rule(registry)
+        if is_wanted is None:
+            is_wanted = self._is_on_everywhere or bool(response.other_origin) or request.in_ranges
+        accepts_ranges = response.status == 206 or response.headers.get("Accept-Ranges", "").lower() == "bytes"
+        return is_wanted and accepts_ranges and self.may_split(registry)
+
     def may_split(self, registry: str) -> bool:
-        """Whether ranges may be requested from a registry."""
+        """Whether several connections are allowed, and the registry has not refused a range recently."""
         return self.connections_max > 1 and self._refused_until.get(registry, 0.0) <= _now()
 
     def refused(self, registry: str, why: str) -> None:
@@ -136,7 +170,7 @@ class ParallelBody:
         self._ranges: deque[_Range] = deque()  # in order, without gaps
         self._tasks: set[asyncio.Task[None]] = set()
         self._changed = Notifier()
-        self._retry_at = 0.0
+        self._retry_at = self._check_at = 0.0
         self._is_closed = False
         self._received = self._delivered = 0
         self._blocked_s = 0.0
@@ -226,11 +260,37 @@ class ParallelBody:
                 first.taken += len(chunk)
                 self._downloads.release(self, len(chunk))
                 yield chunk[self._position - start :]  # the stream may have sent the first few
+            elif _now() < self._check_at:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(CHECK_S):
+                        await self._changed.wait()
             else:
-                await self._changed.wait()
+                self._check_speed()
         self._check_open()
-        self._downloads.release(self, len(first.positions) - first.taken)
-        self._ranges.popleft()
+        if self._ranges:  # otherwise they were dropped
+            self._downloads.release(self, len(first.positions) - first.taken)
+            self._ranges.popleft()
+
+    def _check_speed(self) -> None:
+        """Drop all ranges if one stream was faster. Otherwise repeat the requests that lag."""
+        now, speeds = _now(), self._ramp.speeds
+        self._check_at = now + CHECK_S
+        if not self._url.is_reusable:  # a new request might be refused
+            return
+        if speeds.is_slower_than_stream(self._progress()):
+            log.info("the ranges of %s are slower than one stream, which continues", self._url.request.digest)
+            self._drop_ranges()
+            self._ramp.return_to_stream(now)
+            return
+        running = (each for each in self._ranges if not each.has_ended)
+        lagging = [each for each in running if speeds.lags(*each.progress(now), self._url.latency_s)]
+        if len(lagging) > max(1, self._ramp.connections // 2):  # the link or the whole server has slowed down
+            return
+        for part in lagging:
+            if part.requests <= REPEATS_MAX:
+                log.info("a range of %s lags, so it is requested again", self._url.request.digest)
+                part.task.cancel()
+                self._request(part)
 
     def _start_ranges(self) -> None:
         """Give each idle connection the next range, as far as there is memory."""
@@ -255,25 +315,31 @@ class ParallelBody:
             if not (length := self._downloads.reserve(self, min(left, wanted), connections)):
                 return
             part = _Range(range(start, start + length))
-            part.task = self._own(asyncio.create_task(self._fetch(part)))
+            self._request(part)
             self._ranges.append(part)
+
+    def _request(self, part: _Range) -> None:
+        """Start a request for the bytes that a range still lacks."""
+        part.requests, part.requested_at, part.requested_from = part.requests + 1, _now(), part.received
+        part.task = self._own(asyncio.create_task(self._fetch(part)))
 
     async def _fetch(self, part: _Range) -> None:
         try:
-            response = self._measured(await self._url.open_range(part.positions))
+            response = self._measured(await self._url.open_range(part.positions[part.received :]))
             async with aclosing(response), aclosing(response.chunks()) as chunks:
                 async for chunk in chunks:
                     part.add(chunk)
                     self._count(len(chunk))
                     if part is self._ranges[0]:
                         self._changed.notify()
+            self._ramp.speeds.record_range(*part.progress(_now()))
         except UnavailableError as error:
             log.info("a range of %s failed, so one stream continues: %s", self._url.request.digest, error)
             self._retry_at = _now() + error.retry_s
             if isinstance(error, BadRangeError | OverQuotaError):
                 self._downloads.refused(self._registry, str(error))
         finally:
-            if not part.has_ended:  # else it was dropped
+            if not part.has_ended and part.task is asyncio.current_task():  # otherwise it was dropped or repeated
                 part.has_ended = True
                 if part.has_failed:
                     self._drop_ranges(after=part)
@@ -326,7 +392,10 @@ class ParallelBody:
 
 @dataclass(slots=True, eq=False)
 class _Range:
-    """`chunks` are the bytes between `taken` and `received`. `head` is a copy of the first `OVERLAP_BYTES`."""
+    """`chunks` are the bytes between `taken` and `received`. `head` is a copy of the first `OVERLAP_BYTES`.
+
+    `task` runs the latest of its `requests`, which began at the time `requested_at` and the offset `requested_from`.
+    """
 
     positions: range
     task: asyncio.Task[None] = field(init=False)
@@ -335,10 +404,17 @@ class _Range:
     received: int = 0
     taken: int = 0
     has_ended: bool = False
+    requests: int = 0
+    requested_at: float = 0.0
+    requested_from: int = 0
 
     @property
     def has_failed(self) -> bool:
         return self.has_ended and self.received < len(self.positions)
+
+    def progress(self, now: float) -> tuple[int, float]:
+        """Return the bytes and the seconds of the latest request so far."""
+        return self.received - self.requested_from, now - self.requested_at
 
     def add(self, chunk: bytes) -> None:
         self.chunks.append(chunk)

@@ -52,7 +52,7 @@ from mirror.core.oci import (
     check_json_size,
 )
 from mirror.upstream.address_guard import AddressGuard
-from mirror.upstream.blob_url import BlobUrl, offers_ranges
+from mirror.upstream.blob_url import BlobUrl
 from mirror.upstream.challenge import Challenge, is_basic, read_token
 from mirror.upstream.client import Client, RedirectError, without
 from mirror.upstream.endpoints import Endpoint
@@ -69,7 +69,6 @@ from mirror.upstream.error_responses import (
 from mirror.upstream.health import Condition
 from mirror.upstream.logins import Logins
 from mirror.upstream.proxies import Proxies
-from mirror.upstream.ramp import CONNECTIONS_MAX
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
 if TYPE_CHECKING:
@@ -133,16 +132,17 @@ class Upstream:
     """Every registry as a `Source`; used inside `async with`.
 
     `fetched` receives a registry's name and the bytes that came from it. Failures are noted in the request's trace.
-    A large blob is downloaded over up to `connections_max` connections (`mirror.upstream.ranges`). They share the
-    link with downloads from peers, whose running total `peer_bytes` returns.
+    A large blob may be downloaded in parallel ranges. `mirror.upstream.ranges.Downloads` describes `connections_max`,
+    `peer_bytes` and `ranges_rule`.
     """
 
     def __init__(
         self,
         registries: Registries,
         fetched: Callable[[str, int], None] = lambda _registry, _size: None,
-        connections_max: int = CONNECTIONS_MAX,
+        connections_max: int | None = None,
         peer_bytes: Callable[[], int] = lambda: 0,
+        ranges_rule: Callable[[str], bool | None] = lambda _registry: None,
     ) -> None:
         self._registries = registries
         self._fetched = fetched
@@ -151,7 +151,7 @@ class Upstream:
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
         self._client: Client | None = None
         self._logins = Logins()
-        self._downloads = Downloads(connections_max, peer_bytes)
+        self._downloads = Downloads(connections_max, peer_bytes, ranges_rule)
 
     async def __aenter__(self) -> Upstream:
         self._proxies = Proxies.read(os.environ)
@@ -430,8 +430,7 @@ class Upstream:
     ) -> Body:
         """The body of a large blob: over several connections if its server allows that."""
         registry = request.repository.registry
-        is_mirror = endpoint != self._itself(registry)
-        if not (self._downloads.may_split(registry) and offers_ranges(response, is_mirror=is_mirror)):
+        if not self._downloads.should_split(request, response):
             return response
         ask, get_token = partial(self._ask, "GET", endpoint), partial(self.token_for_anybody, registry)
         url = BlobUrl(request, response, latency_s, ask, get_token)

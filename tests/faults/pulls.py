@@ -92,6 +92,7 @@ async def over_several_connections(scene: Scene, agent: Agent, path: str) -> Non
     with ExitStack() as stack:
         for name, value in (EAGER_RANGES | {"mirror.upstream.blob_url.RETRY_S": 0.01}).items():
             stack.enter_context(patch(name, value))
+        stack.enter_context(patch("mirror.upstream.ranges.Downloads.should_split", return_value=True))
         stack.enter_context(patch.object(scene.registry, "pause_s", 0.005))
         await together(scene, agent, path)
 

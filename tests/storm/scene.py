@@ -27,6 +27,8 @@ IMAGES = ([40_000, 300_000, 9_000_000], [12_000_000], [1_000_000, 1_000_000, 1_0
 IN_PIECES = ([12_000_000, 300_000], [9_000_000, 11_000_000], [15_000_000])
 START_S_MAX = 180
 PIECE_BYTES = 1 << 20
+RANGES = ("--registry-connections", "16")
+"""The lab's registry does not redirect, so it gets ranges only with this setting."""
 MBIT = 100
 """How fast links are where layers come in pieces: a layer takes a second, in which others can ask for it."""
 
@@ -61,7 +63,7 @@ async def opened(nodes: int, *, pieces: bool, ranges: bool = False) -> AsyncGene
         code = eager(Path(work), PIECE_BYTES) if pieces else ROOT
         code = _with_eager_ranges(code, Path(work, "ranges")) if ranges else code
         sizes, mbit = (IN_PIECES, MBIT) if pieces or ranges else (IMAGES, None)
-        async with _cluster(nodes, sizes, code, mbit) as scene:
+        async with _cluster(nodes, sizes, code, mbit, RANGES if ranges else ()) as scene:
             yield scene
 
 
@@ -75,7 +77,9 @@ def _with_eager_ranges(code: Path, copy: Path) -> Path:
 
 
 @asynccontextmanager
-async def _cluster(nodes: int, sizes: Sequence[Sequence[int]], code: Path, mbit: int | None) -> AsyncGenerator[Scene]:
+async def _cluster(
+    nodes: int, sizes: Sequence[Sequence[int]], code: Path, mbit: int | None, flags: Sequence[str]
+) -> AsyncGenerator[Scene]:
     async with Lab.open() as lab:
         registry = await lab.add_registry()
         images = [await registry.publish(f"lib/storm{number}:v1", layers) for number, layers in enumerate(sizes)]
@@ -83,7 +87,7 @@ async def _cluster(nodes: int, sizes: Sequence[Sequence[int]], code: Path, mbit:
         if mbit is not None:
             for node in (*mirrored, control):
                 await limit(node, mbit)
-        agents = [_agent(node, mirrored, registry, code) for node in mirrored]
+        agents = [_agent(node, mirrored, registry, code, flags) for node in mirrored]
         await asyncio.gather(*(agent.start(START_S_MAX) for agent in agents))
         for agent in agents:
             await agent.configure_containerd()
@@ -96,12 +100,12 @@ def small_disk(agent: Agent) -> str:
     return str(agent.node.directory / "small")
 
 
-def _agent(node: Node, nodes: Sequence[Node], registry: Registry, code: Path) -> Agent:
+def _agent(node: Node, nodes: Sequence[Node], registry: Registry, code: Path, flags: Sequence[str]) -> Agent:
     small = node.directory / "small"
     small.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", "tmpfs", small], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={RUNTIME_DISK}", "tmpfs", node.content_dir], check=True)
     (node.content_dir / "ingest").mkdir()
     seeds = ",".join(f"{each.address}:{ROUTER_PORT}" for each in nodes)
-    extra = "--spool-dir", small / "spool", "--epoch-file", small / "epoch"
+    extra = "--spool-dir", small / "spool", "--epoch-file", small / "epoch", *flags
     return Agent(node, seeds, [registry], extra, code)

@@ -427,6 +427,12 @@ POLICY_KEYS: Final[Mapping[str, Key]] = {
         "What happens when the registry answers 401 or 403 for a tag whose image nodes hold. fail: the pull fails. "
         "keep: the agent serves the last known image, unless the registry is protected. Default: fail.",
     ),
+    "parallel_ranges": Key(
+        _read_flag,
+        _FLAG,
+        "Whether large layers are downloaded from this registry over several connections. Default: only if it "
+        "redirects to another server, if the runtime asks for ranges itself, or if registry_connections is a number.",
+    ),
     "authorize": Key(
         _member_of(Authorize),
         {"enum": _values(Authorize)},

@@ -12,7 +12,7 @@ import socket
 from dataclasses import Field, dataclass, fields
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from mirror.config.settings.registry_ports import RegistryPort, read_registry_ports
 from mirror.config.settings.registry_table import (
@@ -42,6 +42,7 @@ from mirror.core.options import (
     read_address,
     read_copies,
     read_count,
+    read_count_or_auto,
     read_days,
     read_flag,
     read_free_min,
@@ -350,12 +351,13 @@ class Settings:
         'authorize, ...). In the file, use [registries."NAME"] tables. `skvaller schema` lists the keys.',
         factory=dict,
     )
-    registry_connections: int = option(
-        read_count,
-        "The most connections over which this node downloads one large layer from a registry. The agent adds "
-        "connections only while they make the download faster. Lower it if a registry or proxy limits connections or "
-        "charges per request. 1 turns parallel ranges off.",
-        default=CONNECTIONS_MAX,
+    registry_connections: int | Literal["auto"] = option(
+        read_count_or_auto,
+        "The maximum number of connections over which this node downloads one large layer from a registry. The agent "
+        f"adds connections only while they make the download faster. `auto` uses up to {CONNECTIONS_MAX}, but only if "
+        "the registry redirects to another server or the runtime asks for ranges itself. A number applies to every "
+        "registry whose rules do not set parallel_ranges = false, and 1 turns parallel ranges off.",
+        default="auto",
     )
     registries_dir: Path = option(
         read_path,

@@ -44,6 +44,7 @@ class Request:
     | `gaps` | the piece map of the caller's file: the caller accepts pieces in any order |
     | `confirmed_public` | the registry serves it anonymously, so a job agent may fetch it with its own login |
     | `slot_at` | a holder at which this node already has an upload slot for the object |
+    | `in_ranges` | the client downloads blobs in parallel ranges, so it would do that at the registry too |
     """
 
     repository: Repository
@@ -65,6 +66,7 @@ class Request:
     slot_at: str = field(default="", repr=False, compare=False)
     trace: RequestTrace = field(default_factory=RequestTrace, repr=False, compare=False)
     confirmed_public: bool = field(default=False, repr=False, compare=False)
+    in_ranges: bool = field(default=False, repr=False, compare=False)
 
     @property
     def digest(self) -> Digest:

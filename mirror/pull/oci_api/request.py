@@ -89,6 +89,7 @@ def read_request(
         user_agent=headers.get("user-agent", ""),
         protection=headers.get(_PROTECTION, ""),
         trace=RequestTrace.of(headers.get(_ID), watch),
+        in_ranges=headers.get("range") == "bytes=0-",  # how containerd starts a download in parallel ranges
     )
 
 

@@ -53,10 +53,11 @@ async def upstream_of(registry, *, as_mirror=False, **options):
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def read(upstream, *, token=None, part=None, resumes=False, reader_rate=None):
+async def read(upstream, *, token=None, part=None, resumes=False, reader_rate=None, in_ranges=False):
     """Check every byte, and return the seconds that they took."""
     clock = asyncio.get_running_loop().time
-    request = Request(Repository(NAME, "app"), Kind.BLOB, DIGEST, part, authorization=token and f"Bearer {token}")
+    login = token and f"Bearer {token}"
+    request = Request(Repository(NAME, "app"), Kind.BLOB, DIGEST, part, authorization=login, in_ranges=in_ranges)
     began, content = clock(), await upstream.open(request)
     body, position = (resuming(upstream, request, content) if resumes else content).body, content.positions.start
     async with aclosing(body), aclosing(read_chunks(body)) as chunks:
@@ -110,6 +111,10 @@ def too_long(reply: Reply):
 
 def cut(reply: Reply):
     reply.cut_at = len(reply.body) // 2
+
+
+def throttled(reply: Reply):
+    reply.rate = RATE / 40
 
 
 def held_back(_: Reply):
@@ -240,22 +245,71 @@ def test_random_faults_never_change_a_byte(seed):
 
 
 @pytest.mark.parametrize(
-    ("headers", "as_mirror", "redirects", "is_split"),
+    ("redirects", "in_ranges", "connections", "rule", "is_split"),
     [
-        ({"Accept-Ranges": "none"}, False, False, False),
-        ({"X-Cache": "MISS from squid"}, False, False, False),
-        ({}, True, False, False),
-        ({"X-Cache-Status": "HIT"}, True, False, True),
-        ({"X-Cache": "Miss from cloudfront"}, True, True, True),
+        (True, False, None, None, True),
+        (False, False, None, None, False),
+        (False, True, None, None, True),
+        (False, False, 4, None, True),
+        (False, False, None, True, True),
+        (True, True, 4, False, False),
+        (True, True, 1, True, False),
     ],
 )
-def test_a_cache_that_may_be_filling_gets_one_request(headers, as_mirror, redirects, is_split):
-    async def change(reply):
-        reply.headers |= headers
-
-    registry = RangedRegistry(BLOB, RATE, redirects=redirects, change=change)
-    download(registry, upstream={"as_mirror": as_mirror})
+def test_ranges_are_used_only_where_they_are_cheap_or_wanted(redirects, in_ranges, connections, rule, is_split):
+    registry = RangedRegistry(BLOB, RATE, redirects=redirects)
+    download(registry, upstream={"connections_max": connections, "ranges_rule": {NAME: rule}.get}, in_ranges=in_ranges)
     assert (len(registry.parts) > 1) == is_split
+
+
+@pytest.mark.parametrize("redirects", [True, False])
+def test_a_configured_mirror_gets_ranges_only_if_it_redirects(redirects):
+    registry = RangedRegistry(BLOB, RATE, redirects=redirects)
+    download(registry, upstream={"as_mirror": True})
+    assert (len(registry.parts) > 1) == redirects
+
+
+def test_a_server_that_does_not_accept_ranges_gets_one_request():
+    async def change(reply):
+        reply.headers["Accept-Ranges"] = "none"
+
+    registry = RangedRegistry(BLOB, RATE, change=change)
+    download(registry, upstream={"connections_max": 4})
+    assert registry.parts == [None]
+
+
+@pytest.mark.parametrize("numbers", [[0], [5], [5, 6, 20], range(3, 1000, 10)])
+def test_the_rest_of_a_range_that_lags_is_requested_again(numbers):
+    registry = RangedRegistry(BLOB, RATE, change=on_ranges(throttled, numbers))
+    assert download(registry) < ONE_STREAM_S / 2
+    assert registry.sent < 1.03 * len(BLOB)
+
+
+@pytest.mark.parametrize(("first", "rate"), [(0, RATE / 20), (8, RATE / 20), (8, RATE / 100)])
+def test_a_download_whose_ranges_are_slower_than_its_stream_returns_to_one_stream(first, rate):
+    def throttle_ranges(reply):
+        if reply.part.last < len(BLOB) - 1:
+            reply.rate = rate
+
+    registry = RangedRegistry(BLOB, RATE, change=on_ranges(throttle_ranges, range(first, 1000)))
+    assert download(registry) < 1.25 * ONE_STREAM_S + 2
+    assert registry.sent < 1.1 * len(BLOB)
+
+
+def test_ranges_are_kept_when_they_slow_down_because_peers_take_the_link(caplog):
+    caplog.set_level("INFO")
+    registry = RangedRegistry(BLOB, RATE)
+
+    def slow_down(_):
+        registry.rate = RATE / 20
+
+    def peer_bytes():
+        return 0 if registry.rate == RATE else int(20 * RATE * asyncio.get_running_loop().time())
+
+    registry.change = on_ranges(slow_down, [20])
+    download(registry, upstream={"peer_bytes": peer_bytes})
+    assert "slower than one stream" not in caplog.text
+    assert registry.sent < 1.05 * len(BLOB)
 
 
 def expiring(registry, *, token, numbers=(10, 30)):
@@ -281,7 +335,8 @@ def test_urls_that_work_only_once_lead_back_to_one_stream():
 
 @pytest.mark.parametrize("redirects", [True, False])
 def test_an_expired_token_for_a_public_image_is_replaced(redirects):
-    assert download(expiring(RangedRegistry(BLOB, RATE, token="t", redirects=redirects), token=True)) < ONE_STREAM_S / 4
+    registry = expiring(RangedRegistry(BLOB, RATE, token="t", redirects=redirects), token=True)
+    assert download(registry, in_ranges=True) < ONE_STREAM_S / 4
 
 
 def test_an_expired_token_for_a_private_image_is_left_to_the_runtime():
