@@ -1,4 +1,4 @@
-"""What the tests of prefetching share."""
+"""A manual clock for the tests of prefetching."""
 
 from __future__ import annotations
 

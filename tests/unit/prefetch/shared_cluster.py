@@ -1,4 +1,4 @@
-"""Gossip nodes that know at once what the others say, but for those on the other side of a partition."""
+"""Fake gossip nodes that see each other's keys at once, unless they are on different sides of a partition."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class SharedCluster:
 
 @dataclass
 class SharedNode:
-    """What the mirror uses of `gossip.Node`."""
+    """The part of `gossip.Node` that the mirror uses."""
 
     cluster: SharedCluster
     me: Member
     keys: set[bytes] = field(default_factory=set)
     side: int = 0
-    """Nodes hear those on their own side of a partition."""
+    """A node sees only the nodes on its own side of a partition."""
     owners_behind: int = 0
 
     def _others(self) -> list[SharedNode]:

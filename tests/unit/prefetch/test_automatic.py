@@ -1,4 +1,4 @@
-"""What an agent wants unasked, and what it tells others of the images that it uses."""
+"""The prefetch jobs that an agent adds automatically, and when it advertises its images in use."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ APP, SECRET = (Use(f"{name}.test/lib/{name}:v1", Digest.of(name.encode())) for n
 LAYER = Digest.of(b"layer")
 
 
-class Around:
-    """What a node may have: nothing that is secret."""
+class FakeImages:
+    """Stands in for `PublicImages` and `Layers`. Every registry is allowed except secret.test."""
 
     def check_rules(self, repository, _reference):
         if repository.registry == "secret.test":
@@ -36,7 +36,7 @@ class Around:
 
 
 class Stage:
-    """A new node among old ones that use images."""
+    """A new node in a cluster of `old` nodes that use images."""
 
     def __init__(self, old: int, **settings):
         self.cluster = SharedCluster()
@@ -46,13 +46,13 @@ class Stage:
         self.node = self.cluster.add("new")
         self.wishes = Wishes(lambda: asyncio.get_running_loop().time())
         self.settings = Settings(name="new", **settings)
-        around = Around()
+        images = FakeImages()
         self.automatic = Automatic(
             self.node,
             ClusterUses(self.node),
             self.wishes,
-            public=around,
-            layers=around,
+            public=images,
+            layers=images,
             settings=lambda: self.settings,
         )
 
@@ -70,14 +70,14 @@ class Stage:
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
+def short_intervals(monkeypatch):
     monkeypatch.setattr(automatic, "LOOK_S", 0.001)
     monkeypatch.setattr(automatic, "COPIES_S", 0.001)
     monkeypatch.setattr(copies, "PATIENCE_S", 0.01)
     monkeypatch.setattr(joining, "ALONE_S", 0.01)
 
 
-async def test_a_new_node_is_ready_when_its_images_have_come_or_cannot_be_had():
+async def test_a_new_node_is_ready_when_its_images_have_arrived_or_failed():
     stage = Stage(3, prefetch_join_percent=80)
     async with stage.running():
         await until(stage.wishes.all)
@@ -87,7 +87,7 @@ async def test_a_new_node_is_ready_when_its_images_have_come_or_cannot_be_had():
         await until(lambda: stage.automatic.joined)
 
 
-async def test_a_new_node_is_ready_after_a_while_whatever_is_missing():
+async def test_a_new_node_is_ready_after_the_timeout_even_if_images_are_missing():
     stage = Stage(3, prefetch_join_percent=80, prefetch_join_timeout_s=0.1)
     async with stage.running():
         await until(lambda: stage.automatic.joined)
@@ -102,7 +102,7 @@ async def test_a_node_with_nothing_to_fetch_is_ready_at_once(percent):
         assert not stage.wishes.all()
 
 
-async def test_a_node_tells_what_it_uses_only_while_somebody_wants_to_know():
+async def test_a_node_advertises_its_images_only_while_a_member_needs_them():
     stage = Stage(1)
     async with stage.running():
         stage.automatic.used(frozenset({APP}))
@@ -115,7 +115,7 @@ async def test_a_node_tells_what_it_uses_only_while_somebody_wants_to_know():
         await until(lambda: not stage.node.keys)
 
 
-async def test_a_copy_is_wanted_by_its_digest_until_others_have_enough():
+async def test_a_copy_job_names_the_digest_and_is_withdrawn_when_others_have_enough():
     stage = Stage(1, prefetch_copies=2)
     user = stage.cluster.nodes["old-0"]
     user.add_all([content_key(APP.digest), content_key(LAYER)])
@@ -131,7 +131,7 @@ async def test_a_copy_is_wanted_by_its_digest_until_others_have_enough():
         await until(lambda: not stage.wishes.all())
 
 
-async def test_a_copy_that_was_fetched_and_is_not_whole_is_left_alone():
+async def test_a_copy_that_is_incomplete_after_its_fetch_is_not_fetched_again():
     stage = Stage(1, prefetch_copies=2)
     async with stage.running():
         await until(stage.wishes.all)

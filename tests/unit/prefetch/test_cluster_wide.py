@@ -1,4 +1,4 @@
-"""Nodes that are told to fetch images, and followed; questions and answers between members."""
+"""A cluster-wide prefetch: sending the job to nodes, tracking them, and the messages between members."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def member(name, **attributes):
 
 
 class Nodes:
-    """Other nodes, which answer as agents do; `work` is what they do between two questions."""
+    """Other nodes, which respond as agents do. The function `work` advances their jobs between two requests."""
 
     def __init__(self, *names):
         self.wishes = {name: Wishes(lambda: 0.0) for name in names}
@@ -70,7 +70,7 @@ async def led(nodes, rollout, do):
     return states(rollout)
 
 
-async def test_all_nodes_are_told_and_followed_to_the_end():
+async def test_every_node_gets_the_job_and_is_tracked_to_its_end():
     nodes = Nodes("a", "b", "c")
 
     def do(name, wishes, image):
@@ -87,21 +87,21 @@ async def test_all_nodes_are_told_and_followed_to_the_end():
     assert [node["present"] for node in rollout.view()["nodes"]] == [True, False, False]
 
 
-async def test_no_more_nodes_than_wanted_work_at_a_time():
+async def test_at_once_limits_how_many_nodes_work_at_a_time():
     nodes = Nodes(*"abcdef")
     found = await led(nodes, nodes.rollout(at_once=2), lambda _, wishes, image: wishes.ends(image, seconds=1))
     assert {state for state, _ in found.values()} == {"done"}
     assert nodes.most <= 2
 
 
-async def test_an_older_agent_is_named_and_not_asked():
+async def test_an_older_agent_is_reported_as_too_old_and_gets_no_request():
     nodes = Nodes("new")
     rollout = nodes.rollout(member("new"), member("old", peer_port="1"))
     found = await led(nodes, rollout, lambda _, wishes, image: wishes.ends(image))
     assert found == {"new": ("done", ""), "old": ("failed", TOO_OLD)}
 
 
-async def test_who_is_late_is_named_with_the_reason():
+async def test_a_late_node_is_reported_with_the_reason():
     nodes = Nodes("busy", "silent", "slow")
     nodes.silent.add("silent")
 
@@ -120,7 +120,7 @@ async def test_who_is_late_is_named_with_the_reason():
     }
 
 
-async def test_a_node_whose_agent_restarts_is_told_again():
+async def test_a_node_whose_agent_restarts_gets_the_job_again():
     nodes = Nodes("a")
     restarted = []
 
@@ -135,7 +135,7 @@ async def test_a_node_whose_agent_restarts_is_told_again():
     assert restarted
 
 
-async def test_an_agent_leads_only_so_many():
+async def test_an_agent_refuses_to_lead_more_than_the_limit_of_prefetches():
     nodes = Nodes("a")
     rollouts = Rollouts()
     for _ in range(rollout_module.RUNNING_MAX):
@@ -144,7 +144,7 @@ async def test_an_agent_leads_only_so_many():
         rollouts.start(nodes.rollout())
 
 
-def test_a_full_queue_is_an_answer():
+def test_a_full_queue_is_reported_as_a_failure():
     wishes = Wishes(lambda: 0.0)
     for number in range(WISHES_MAX):
         wishes.add(Wish(f"registry.test/app:{number}", Source.JOIN))
@@ -152,7 +152,7 @@ def test_a_full_queue_is_an_answer():
     assert [(each.state, "64" in each.reason) for each in read_reports(answer)] == [(State.FAILED, True)]
 
 
-def test_the_longest_answer_fits_into_a_message():
+def test_the_largest_response_fits_into_a_gossip_message():
     wishes = Wishes(lambda: 0.0)
     for number in range(WISHES_MAX):
         for source in (Source.JOIN, Source.CONFIGURED):
@@ -164,7 +164,7 @@ def test_the_longest_answer_fits_into_a_message():
     assert len(read_reports(answer)) == WISHES_MAX
 
 
-def test_other_questions_are_for_others():
+def test_other_requests_go_to_the_next_handler():
     answer = answer_members(Wishes(lambda: 0.0), lambda who, what: who.encode() + what)
     assert answer("a", b'["claim"]') == b'a["claim"]'
 
@@ -172,7 +172,7 @@ def test_other_questions_are_for_others():
 @pytest.mark.parametrize(
     "question", [b"", b"1", b"[]", b"{}", b'{"images": 1}', b'{"images": ["A B"]}', b'{"images": ["a"], "wish": 1']
 )
-def test_nonsense_is_no_question_and_wishes_for_nothing(question):
+def test_a_malformed_request_is_rejected_and_adds_no_job(question):
     wishes = Wishes(lambda: 0.0)
     with pytest.raises(ValueError):  # noqa: PT011 (any is what gossip expects)
         answer_members(wishes, lambda *_: b"")("leader", WORD + question)
@@ -183,12 +183,12 @@ def test_nonsense_is_no_question_and_wishes_for_nothing(question):
     "report",
     [1, {}, {"image": IMAGE}, {"image": IMAGE, "state": "new"}, {"image": IMAGE, "state": "done", "bytes_done": -1}],
 )
-def test_nonsense_is_no_answer(report):
+def test_a_malformed_response_is_rejected(report):
     with pytest.raises(ValueError):  # noqa: PT011
         read_reports(orjson.dumps([report]))
 
 
-async def test_a_node_counts_for_a_pushed_tag_only_if_it_pulled_the_last_push():
+async def test_a_node_is_done_with_a_pushed_tag_only_if_it_pulled_the_last_push():
     nodes = Nodes("informed", "delayed", "cut off", "pulling", "old")
     for name, pushed in nodes.pushed.items():
         pushed[IMAGE] = "first" if name in {"delayed", "cut off"} else "second"

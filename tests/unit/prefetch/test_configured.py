@@ -1,4 +1,4 @@
-"""Wishes that follow the configuration."""
+"""The prefetch jobs for the images that the settings list."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import until
 WITHIN_S = 5.0
 
 
-async def test_wishes_follow_the_list_and_images_are_looked_for_again(monkeypatch):
+async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(monkeypatch):
     for name, seconds in {"START_S": 0, "LOOK_S": 0.01, "AGAIN_S": 0.2}.items():
         monkeypatch.setattr(configured, name, seconds)
     wishes, images = Wishes(time.monotonic), ["a", "b"]

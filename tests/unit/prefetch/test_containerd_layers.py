@@ -1,4 +1,4 @@
-"""What is put into containerd before its own pull; containerd and the agent's client are stand-ins that can fail."""
+"""Writing layers into containerd before its own pull, with fakes of containerd and the agent's client."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MANIFEST = json.dumps({"config": described(CONFIG), "layers": list(map(described
 
 
 class Containerd:
-    """Takes its time to bring an object to the disk."""
+    """A containerd that takes a moment to commit each object."""
 
     def __init__(self, snapshotters=("native", "overlayfs"), unpacked=0):
         self._snapshotters = list(snapshotters)
@@ -51,7 +51,7 @@ class Containerd:
 
 
 class Client:
-    """Gives the image, but for objects that it `lacks`."""
+    """Serves the image, except for the objects that it `lacks`."""
 
     repository = parse_image_name("registry.test/lib/app:v1")[0]
 
@@ -83,7 +83,7 @@ def refs(layers):
     return [f"layer-{Digest.of(data)}" for data in layers]
 
 
-async def test_one_layer_is_read_at_a_time_while_the_one_before_is_brought_to_the_disk():
+async def test_one_layer_is_read_at_a_time_while_the_previous_one_is_committed():
     containerd = Containerd()
     client = Client(containerd)
     await put(containerd, client)
@@ -92,25 +92,25 @@ async def test_one_layer_is_read_at_a_time_while_the_one_before_is_brought_to_th
     assert client.meanwhile
 
 
-async def test_layers_that_are_unpacked_are_left_out():
+async def test_layers_that_are_already_unpacked_are_skipped():
     containerd = Containerd(unpacked=2)
     await put(containerd, Client(containerd))
     assert containerd.written[2:] == refs(LAYERS[2:])
 
 
-async def test_what_cannot_be_had_ends_it():
+async def test_an_unavailable_layer_fails_the_fetch():
     containerd = Containerd()
     with pytest.raises(UnavailableError, match="no source"):
         await put(containerd, Client(containerd, lacks=LAYERS[1:2]))
     assert set(containerd.written[2:]) < set(refs(LAYERS))
 
 
-async def test_nothing_is_fetched_for_a_snapshotter_that_may_do_without():
+async def test_nothing_is_fetched_for_a_lazy_snapshotter():
     containerd = Containerd(["overlayfs", "stargz"])
     await put(containerd, None)
     assert containerd.written == []
 
 
-def test_unpacked_layers_are_called_as_the_specification_says():
+def test_chain_ids_follow_the_specification():
     assert chain_ids(CONFIG) == [BASE, str(Digest.of(f"{BASE} {TOP}".encode()))]
     assert chain_ids(b"{}") == chain_ids(b"[]") == chain_ids(b'{"rootfs": 1}') == []

@@ -18,7 +18,7 @@ IMAGES = {ROOT: {ROOT, LAYER}}
 
 
 @given(st.binary(min_size=1), st.integers(1, 5), st.sets(places, max_size=8), st.sets(places, max_size=8))
-def test_what_those_in_turn_fetch_is_enough_and_not_more(
+def test_the_chosen_nodes_make_enough_copies_and_no_more(
     image: bytes, wanted: int, holders: set[Place], others: set[Place]
 ) -> None:
     before = Spread(image, wanted, list(holders), list(others - holders))
@@ -30,7 +30,7 @@ def test_what_those_in_turn_fetch_is_enough_and_not_more(
 
 
 @given(st.binary(min_size=1), st.permutations([Place(str(each), "ab"[each % 2]) for each in range(9)]))
-def test_all_nodes_agree_on_whose_turn_it_is(image: bytes, others: list[Place]) -> None:
+def test_all_nodes_compute_the_same_order_of_candidates(image: bytes, others: list[Place]) -> None:
     assert Spread(image, 2, [], others).in_turn() == Spread(image, 2, [], sorted(others, key=str)).in_turn()
 
 
@@ -42,7 +42,7 @@ def test_zones_without_a_copy_come_first() -> None:
     assert Spread(b"image", 1, [Place("x", "a")], others).lacking() == 0
 
 
-def test_a_shortage_lasts_two_minutes_before_anybody_acts_and_others_join_in_later() -> None:
+def test_the_first_node_acts_after_two_minutes_of_shortage_and_others_join_later() -> None:
     shortages = Shortages()
     spread = Spread(b"image", 1, [], [Place("one", ""), Place("two", "")])
     first, second = spread.in_turn()
@@ -55,7 +55,7 @@ def test_a_shortage_lasts_two_minutes_before_anybody_acts_and_others_join_in_lat
     assert not shortages.is_turn(first, spread, 300 + PATIENCE_S), "it begins anew"
 
 
-def test_only_so_many_nodes_try_what_nobody_can_have() -> None:
+def test_a_limited_number_of_nodes_try_an_image_that_none_can_fetch() -> None:
     shortages = Shortages()
     spread = Spread(b"image", 2, [], [Place(f"node-{number}", "") for number in range(100)])
     shortages.is_turn("node-0", spread, 0)
@@ -63,12 +63,12 @@ def test_only_so_many_nodes_try_what_nobody_can_have() -> None:
     assert len(acting) == 2 * TURNS_MAX
 
 
-def look(copies: Copies, now: float) -> list[Digest]:
-    """What a node fetches so that one has a copy."""
+def to_fetch_now(copies: Copies, now: float) -> list[Digest]:
+    """Return the images that a node fetches now, if one copy of each is wanted."""
     return list(filter(None, copies.look(IMAGES, 1, now)))
 
 
-def taker(cluster: SharedCluster, name: str, *content: Digest) -> tuple[SharedNode, Copies]:
+def copying_node(cluster: SharedCluster, name: str, *content: Digest) -> tuple[SharedNode, Copies]:
     node = cluster.add(name)
     node.add_all(content_key(each) for each in content)
     uses = ClusterUses(node)  # type: ignore[arg-type]
@@ -76,32 +76,32 @@ def taker(cluster: SharedCluster, name: str, *content: Digest) -> tuple[SharedNo
     return node, Copies(node, uses)  # type: ignore[arg-type]
 
 
-def test_a_node_that_has_the_manifest_but_not_the_layers_is_no_copy() -> None:
+def test_a_manifest_without_its_layers_is_not_a_copy() -> None:
     cluster = SharedCluster()
-    taker(cluster, "discards", ROOT)
-    _, copies = taker(cluster, "empty")
-    assert look(copies, 0) == []
+    copying_node(cluster, "discards", ROOT)
+    _, copies = copying_node(cluster, "empty")
+    assert to_fetch_now(copies, 0) == []
     cluster.nodes["discards"].remove(UseWord.COPIES.value)
-    assert look(copies, PATIENCE_S) == [ROOT]
-    taker(cluster, "whole", ROOT, LAYER)
-    assert look(copies, PATIENCE_S) == []
+    assert to_fetch_now(copies, PATIENCE_S) == [ROOT]
+    copying_node(cluster, "whole", ROOT, LAYER)
+    assert to_fetch_now(copies, PATIENCE_S) == []
 
 
-def test_what_was_deleted_here_is_not_fetched_again_for_half_a_day() -> None:
+def test_a_deleted_image_is_not_fetched_again_for_half_a_day() -> None:
     cluster = SharedCluster()
-    node, copies = taker(cluster, "only", ROOT, LAYER)
-    look(copies, 0)
+    node, copies = copying_node(cluster, "only", ROOT, LAYER)
+    to_fetch_now(copies, 0)
     node.keys = {UseWord.COPIES.value}
     for at in (1.0, PATIENCE_S + 10, AGAIN_S):
-        assert look(copies, at) == []
-    assert look(copies, AGAIN_S + 10) == []
-    assert look(copies, AGAIN_S + 10 + PATIENCE_S) == [ROOT]
+        assert to_fetch_now(copies, at) == []
+    assert to_fetch_now(copies, AGAIN_S + 10) == []
+    assert to_fetch_now(copies, AGAIN_S + 10 + PATIENCE_S) == [ROOT]
 
 
-def test_a_runtime_that_throws_layers_away_takes_no_copies() -> None:
+def test_a_runtime_that_discards_layers_makes_no_copies() -> None:
     cluster = SharedCluster()
-    _, keeps = taker(cluster, "keeps", ROOT, LAYER)
-    _, discards = taker(cluster, "discards", ROOT)
+    _, keeps = copying_node(cluster, "keeps", ROOT, LAYER)
+    _, discards = copying_node(cluster, "discards", ROOT)
     assert keeps.keeps_layers(IMAGES)
     assert not discards.keeps_layers(IMAGES)
     assert discards.keeps_layers({}), "nothing says otherwise"

@@ -43,11 +43,11 @@ def test_keys_are_read_as_docker_and_kubernetes_write_them(tmp_path, key, reposi
 @pytest.mark.parametrize(
     "key", ["registry.test", "registry.test:5000/tea", "other.test", "*", "*:5000", "registry.*", "registry.test:*"]
 )
-def test_credentials_go_to_no_other_place(tmp_path, key):
+def test_credentials_do_not_match_another_registry_port_or_path(tmp_path, key):
     assert find_login(written(tmp_path, {key: auth("ann")}), APP) is None
 
 
-def test_the_most_exact_key_counts(tmp_path):
+def test_the_most_specific_key_takes_precedence(tmp_path):
     keys = {"registry*.test:5000": auth("all"), "registry.test:5000/team": auth("team"), APP.registry: auth("some")}
     assert find_login(written(tmp_path, keys), APP).username == "team"
     assert find_login(written(tmp_path, keys), Repository(APP.registry, "other")).username == "some"
@@ -91,13 +91,13 @@ def test_an_entry_without_a_password_is_logged_with_what_to_write(tmp_path, capl
     assert "hunter2" not in caplog.text
 
 
-def test_a_name_and_a_password_are_taken_as_they_are(tmp_path):
+def test_the_username_and_password_fields_are_used_unchanged(tmp_path):
     entry = {"username": "ann", "password": "a:b"}
     assert find_login(written(tmp_path, {APP.registry: entry}), APP) == Login("ann", "a:b")
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"auths": 1}', '{"auths": {"registry.test:5000": {"auth": "=hunter2="}}}'])
-def test_what_is_no_such_file_gives_nothing_and_shows_nothing(tmp_path, text, caplog):
+def test_an_invalid_or_missing_file_yields_no_login_and_logs_no_password(tmp_path, text, caplog):
     file = tmp_path / "config.json"
     file.write_text(text)
     with caplog.at_level(logging.DEBUG):
@@ -107,7 +107,7 @@ def test_what_is_no_such_file_gives_nothing_and_shows_nothing(tmp_path, text, ca
     assert "hunter2" not in caplog.text
 
 
-def test_no_text_shows_a_password():
+def test_a_login_hides_its_credentials_in_str_and_repr():
     login = Login("ann", "hunter2")
     assert "hunter2" not in f"{login} {login!r} {[login]}"
     assert "ann" not in str(login)

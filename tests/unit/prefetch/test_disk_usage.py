@@ -1,4 +1,4 @@
-"""How full the disk of the images is."""
+"""Measuring how full the disk with the images is."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import pytest
 from mirror.prefetch.disk_usage import percent_used
 
 
-def test_a_directory_that_is_yet_to_be_made_counts_as_where_it_will_be(tmp_path: Path) -> None:
-    """containerd 1.7 and later make theirs when they pull their first image."""
+def test_a_missing_directory_is_measured_on_the_disk_of_its_parent(tmp_path: Path) -> None:
+    """containerd 1.7 and later create their content directory only at the first pull."""
     assert percent_used(tmp_path / "root" / "content") == pytest.approx(percent_used(tmp_path), abs=1)
 
 
-def test_what_is_to_come_counts_too(tmp_path: Path) -> None:
+def test_additional_bytes_are_included_in_the_percentage(tmp_path: Path) -> None:
     size = shutil.disk_usage(tmp_path).total
     assert percent_used(tmp_path, size // 10) == pytest.approx(percent_used(tmp_path) + 10, abs=1)

@@ -1,4 +1,4 @@
-"""Which pulls count as a rollout, which nodes follow it, and what is counted."""
+"""Which pulls are detected as a rollout, which nodes follow it, and how predictions are counted."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Machine:
         self.following.pulls(*parse_image_name(use.image), use.digest)
 
     def fetches(self):
-        """The digests that it fetches now."""
+        """Run the node's waiting jobs, and return the digests that they fetch."""
         self.following.look()
         fetched = []
         while status := self.wishes.next():
@@ -115,7 +115,7 @@ def test_other_platforms_and_repositories_that_are_not_listed_do_not_follow(mach
     assert listed.fetches() == [NEW.digest]
 
 
-def test_versions_that_run_side_by_side_follow_their_own_line(machine):
+def test_a_node_follows_only_the_successor_of_the_version_that_it_runs(machine):
     fifteen, sixteen, patch = (image(f"postgres:{tag}") for tag in ("15.4", "16.1", "16.2"))
     first, on_fifteen, on_sixteen = machine(fifteen), machine(fifteen), machine(sixteen)
     first.pulls(sixteen)
@@ -125,7 +125,7 @@ def test_versions_that_run_side_by_side_follow_their_own_line(machine):
     assert (on_fifteen.fetches(), on_sixteen.fetches()) == ([], [patch.digest])
 
 
-def test_a_guess_is_a_hit_if_the_pod_finds_it_and_late_if_the_pod_comes_first(machine):
+def test_a_prediction_is_a_hit_if_the_pod_finds_the_image_and_late_if_the_pod_comes_first(machine):
     first, quick, slow = machine(OLD), machine(OLD), machine(OLD)
     first.pulls(NEW)
     quick.fetches()
@@ -164,7 +164,7 @@ def test_a_rollout_that_takes_hours_stays_expected(machine, clock):
     assert last.following.is_needed(pinned(NEW))
 
 
-def test_a_newer_guess_replaces_the_one_before(machine):
+def test_a_newer_prediction_replaces_the_earlier_one(machine):
     first, second = machine(OLD), machine(OLD)
     for use in (NEW, NEWER):
         first.pulls(use)
@@ -194,7 +194,7 @@ def test_announcements_are_limited_and_withdrawn(machine):
 
 
 class Herd:
-    """Two other members. Whichever coordinates a blob names the leader, and only that one has the `part`."""
+    """Two other members. Any coordinator names the same leader, and only that leader has the `part`."""
 
     def __init__(self):
         self.part, self.questions = None, 0
@@ -236,7 +236,7 @@ async def test_a_blob_is_asked_for_only_when_some_node_can_serve_it(machine, clo
 
 @pytest.mark.parametrize("old", [OLD.digest, Digest("sha512", "ab" * 64)])
 @pytest.mark.parametrize("new", [NEW, image("app@")])
-def test_an_update_is_read_as_it_was_written_and_other_bytes_raise_nothing(old, new):
+def test_an_update_key_round_trips_and_damaged_keys_raise_nothing(old, new):
     key, chance = Update(old, new, confirmed=True).key, random.Random(1)
     assert Update.parse(key) == Update(old, new, confirmed=True)
     for _ in range(500):
@@ -258,11 +258,11 @@ def test_an_update_is_read_as_it_was_written_and_other_bytes_raise_nothing(old, 
         ("*.azurecr.io/* */team/app", ("*.azurecr.io/*", "*/team/app")),
     ],
 )
-def test_repositories_are_named_as_images_are(text, patterns):
+def test_repository_patterns_are_normalized_like_image_names(text, patterns):
     assert read_repositories(text) == patterns
 
 
 @pytest.mark.parametrize("text", ["nginx:1.27", "quay.io/app@sha256:0", "quay.io/App", "https://quay.io/app"])
-def test_what_is_no_repository_is_quoted_in_the_message(text):
+def test_an_invalid_repository_pattern_is_quoted_in_the_error(text):
     with pytest.raises(ValueError, match=f"without a tag.*{text}"):
         read_repositories(text)

@@ -1,4 +1,4 @@
-"""Which images containers use, and which of them were there before the pod."""
+"""Finding the images that containers use, and whether an image was on the node before its pod."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ def container(*names: str, image_id: str = IMAGE_ID, restarts: int = 0) -> Conta
     return Container("c", image_id, names, "pod", restarts)
 
 
-def test_an_image_is_called_what_its_pod_calls_it() -> None:
+def test_an_image_is_reported_under_the_name_in_the_pod_spec() -> None:
     known = records(TAGGED, "registry.test/lib/app:other", PINNED, IMAGE_ID)
     assert uses([container(TAGGED, IMAGE_ID)], known) == {Use(TAGGED, ROOT)}
     assert uses([container("", PINNED)], known) == {Use(PINNED, ROOT)}
     assert uses([container("nginx", IMAGE_ID)], known) == {Use("docker.io/library/nginx:latest", ROOT)}
 
 
-def test_where_the_pod_is_not_heard_all_tags_count_or_else_the_digest() -> None:
+def test_without_a_name_from_the_pod_all_tags_are_reported_or_else_the_digest() -> None:
     silent = container("", IMAGE_ID)
     both = {Use(TAGGED, ROOT), Use("registry.test/lib/app:other", ROOT)}
     assert uses([silent], records(TAGGED, "registry.test/lib/app:other", PINNED, IMAGE_ID)) == both
     assert uses([silent], records(PINNED, IMAGE_ID)) == {Use(PINNED, ROOT)}
 
 
-def test_what_containerd_has_no_record_of_is_passed_over() -> None:
+def test_a_container_without_a_valid_image_record_is_ignored() -> None:
     assert uses([container(TAGGED)], records(TAGGED)) == frozenset()
     assert uses([container(TAGGED)], [Image(name=IMAGE_ID, target={"digest": "none"})]) == frozenset()
 
 
-def test_an_image_was_there_if_it_is_older_than_the_pod() -> None:
+def test_an_image_was_already_there_if_it_is_older_than_the_pod() -> None:
     known = records(IMAGE_ID, at=5)
     assert found_here([container()], {"pod": 6 * 10**9}, known) == [True]
     assert found_here([container()], {"pod": 4 * 10**9}, known) == [False]
@@ -56,7 +56,7 @@ def test_an_image_was_there_if_it_is_older_than_the_pod() -> None:
 
 
 @pytest.mark.parametrize("announced_s", [LOOK_S_MIN - 0.1, LOOK_S_MIN + 0.1, LOOK_S_MIN + SETTLE_S - 0.1])
-def test_a_look_follows_every_event_when_the_container_is_listed(announced_s: float) -> None:
+def test_containers_are_listed_again_after_every_event_has_settled(announced_s: float) -> None:
     looks = []
 
     async def events(*_):

@@ -83,7 +83,7 @@ async def scene(tmp_path, monkeypatch, clock):
 
 
 async def pod_asks(scene):
-    """The task of a pod's first request for the image, once the job knows of it."""
+    """Start a pod's first request for the image, and return its task once the job has paused for it."""
     repository, tag = parse_image_name(IMAGE)
     request = Request(repository, Kind.MANIFEST, tag, user_agent="containerd/v2.1.9")
     asking = asyncio.create_task(Lookups(Registry(), scene.pods).resolve(request))

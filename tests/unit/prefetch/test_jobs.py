@@ -1,4 +1,4 @@
-"""The queue of images that are wanted on a node."""
+"""The queue of prefetch jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def wishes(clock):
     return Wishes(clock)
 
 
-def test_a_name_is_written_in_full():
+def test_an_image_name_is_expanded_to_its_full_form():
     assert image_name("nginx") == "docker.io/library/nginx:latest"
     digest = "sha256:" + "a" * 64
     assert image_name(f"quay.io/team/app:1@{digest}") == f"quay.io/team/app@{digest}"
@@ -30,7 +30,7 @@ def test_a_name_is_written_in_full():
         image_name("a b")
 
 
-def test_a_command_is_served_before_what_came_earlier(wishes, clock):
+def test_jobs_run_in_the_order_of_their_sources_priority(wishes, clock):
     for source in (Source.COPIES, Source.CONFIGURED, Source.JOIN, Source.COMMAND):
         clock.now += 1
         wishes.add(Wish(source.value, source))
@@ -41,7 +41,7 @@ def test_a_command_is_served_before_what_came_earlier(wishes, clock):
     assert served == ["command", "join", "configured", "copies"]
 
 
-def test_wishes_for_one_image_are_one_pull(wishes):
+def test_requests_for_one_image_share_one_job(wishes):
     woken = []
     wishes.woken = lambda: woken.append(1)
     assert wishes.add(Wish("a", Source.JOIN))
@@ -57,7 +57,7 @@ def test_a_refused_image_is_tried_again_after_longer_and_longer_pauses(wishes, c
     for pause in (*RETRIES_S, RETRIES_S[-1]):
         assert wishes.next().image == "a"
         wishes.fails("a", "no such tag")
-        wishes.add(Wish("a", Source.CONFIGURED))  # as at each look at the configuration
+        wishes.add(Wish("a", Source.CONFIGURED))  # as each check of the settings does
         assert wishes.get("a").reason == "no such tag"
         assert wishes.next_in_s() == pause
         clock.now += pause - 1
@@ -65,7 +65,7 @@ def test_a_refused_image_is_tried_again_after_longer_and_longer_pauses(wishes, c
         clock.now += 1
 
 
-def test_a_command_is_told_once_and_may_ask_again_at_once(wishes):
+def test_a_failed_command_is_not_retried_but_can_be_repeated_at_once(wishes):
     wishes.add(Wish("a", Source.COMMAND))
     wishes.fails("a", "no such tag")
     assert wishes.next_in_s() is None
@@ -83,7 +83,7 @@ def test_credentials_are_used_only_for_commands_and_the_configuration(wishes):
     assert not wishes.get("command").with_credentials, "the command's permission ended with it"
 
 
-def test_a_full_queue_refuses_and_has_room_when_something_ended(wishes):
+def test_a_full_queue_refuses_jobs_until_one_ends(wishes):
     assert all(wishes.add(Wish(f"i{number}", Source.JOIN)) for number in range(WISHES_MAX))
     assert not wishes.add(Wish("more", Source.COMMAND))
     assert wishes.add(Wish("i3", Source.JOIN)), "it is in the queue already"
@@ -93,7 +93,7 @@ def test_a_full_queue_refuses_and_has_room_when_something_ended(wishes):
     assert not wishes.add(Wish("one more", Source.CONFIGURED))
 
 
-def test_what_ended_is_remembered_for_a_while_and_what_is_configured_always(wishes, clock):
+def test_finished_jobs_are_forgotten_beyond_a_limit_unless_they_are_configured(wishes, clock):
     wishes.add(Wish("configured", Source.CONFIGURED))
     wishes.ends("configured")
     for number in range(2 * ENDED_MAX):
@@ -106,7 +106,7 @@ def test_what_ended_is_remembered_for_a_while_and_what_is_configured_always(wish
     ]
 
 
-def test_what_is_wanted_no_more_is_not_pulled(wishes):
+def test_a_job_is_removed_when_all_its_sources_withdraw(wishes):
     wishes.add(Wish("a", Source.CONFIGURED))
     wishes.add(Wish("a", Source.COPIES))
     wishes.withdraw(Wish("a", Source.CONFIGURED))
@@ -116,7 +116,7 @@ def test_what_is_wanted_no_more_is_not_pulled(wishes):
     assert not wishes.all()
 
 
-def test_it_is_settled_when_everything_has_ended_well_or_not(wishes):
+def test_a_source_is_settled_when_all_its_jobs_have_succeeded_or_failed(wishes):
     wishes.add(Wish("a", Source.JOIN))
     wishes.add(Wish("b", Source.JOIN))
     wishes.add(Wish("c", Source.COPIES))

@@ -1,4 +1,4 @@
-"""What a whole copy of an image has, on a machine such as this one."""
+"""Listing the objects that make up a complete copy of an image on this platform."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CONFIG, LAYER = Digest.of(b"config"), Digest.of(b"layer")
 
 
 class Manifests:
-    """A source with manifests alone."""
+    """A source that has only manifests."""
 
     def __init__(self):
         self.known = {}
@@ -58,7 +58,7 @@ async def test_an_image_for_other_platforms_has_nothing_to_copy():
     assert await Layers(source, lambda: 0.0).of(REPOSITORY, index) == frozenset()
 
 
-async def test_a_manifest_that_nobody_has_now_is_looked_for_again_later():
+async def test_an_unavailable_manifest_is_looked_up_again_later():
     source = Manifests()
     now = 0.0
     layers = Layers(source, lambda: now)

@@ -1,4 +1,4 @@
-"""What a new node fetches before it takes pods."""
+"""Choosing the images that a new node fetches before it accepts pods."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_tag_that_moved_is_one_image() -> None:
 
 
 @given(st.dictionaries(st.sampled_from("abcdef"), st.sets(st.sampled_from(range(5)))), st.integers(1, 100))
-def test_just_what_enough_of_them_use_is_fetched(users: dict[str, set[int]], percent: int) -> None:
+def test_exactly_the_images_that_reach_the_percentage_are_fetched(users: dict[str, set[int]], percent: int) -> None:
     used = {image(name): [NODES[number] for number in who] for name, who in users.items() if who}
     wanted = most_used(used, NODES, percent)
     assert set(wanted) == {image(name).image for name, who in users.items() if who and len(who) / 5 >= percent / 100}
@@ -45,7 +45,7 @@ def test_just_what_enough_of_them_use_is_fetched(users: dict[str, set[int]], per
     assert counts == sorted(counts, reverse=True)
 
 
-def test_nodes_of_the_same_zone_and_platform_count_that_are_not_new_themselves() -> None:
+def test_established_nodes_of_the_same_zone_and_platform_are_preferred() -> None:
     me, near, far, arm, new = (
         member("me"),
         member("near"),
@@ -59,7 +59,7 @@ def test_nodes_of_the_same_zone_and_platform_count_that_are_not_new_themselves()
     assert alike(me, [arm], []) == []
 
 
-def test_a_node_decides_when_the_others_have_told_what_they_use() -> None:
+def test_a_new_node_decides_once_the_others_have_advertised_their_images() -> None:
     hearing = Hearing(100.0)
     assert not hearing.is_over(101, [], [], behind=False)
     old_agent = member("old", platform="")

@@ -1,4 +1,4 @@
-"""What the agent's own client makes of answers."""
+"""How the agent's own client authenticates and reports errors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REPOSITORY, TAG = parse_image_name("registry.test/lib/app:v1")
 
 
 class Agent:
-    """Gives one image to whoever has the last token that was given out."""
+    """Serves one image to clients that present the most recently issued token."""
 
     def __init__(self):
         self.tokens = 0
@@ -63,7 +63,7 @@ async def agent():
         yield agent
 
 
-async def test_a_token_that_is_too_old_is_replaced(agent):
+async def test_an_expired_token_is_replaced(agent):
     async with agent.client.connect(REPOSITORY, Login("a", "b")) as connection:
         (manifest,) = await connection.manifests(TAG)
         assert (manifest.role, manifest.digest, manifest.data) == ("manifest", Digest.of(MANIFEST), MANIFEST)
@@ -82,7 +82,7 @@ async def test_a_token_that_is_too_old_is_replaced(agent):
         (503, UnavailableError, "no source is available now"),
     ],
 )
-async def test_why_nothing_came_is_told(agent, status, error, said):
+async def test_an_error_status_becomes_an_exception_with_the_reason(agent, status, error, said):
     agent.status = status
     async with agent.client.connect(REPOSITORY, Login("a", "b")) as connection:
         with pytest.raises(error, match=said):

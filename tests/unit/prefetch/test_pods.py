@@ -1,4 +1,4 @@
-"""Telling a pod's pull from the worker's own, by what the runtime asks for."""
+"""Distinguishing a pod's pull from the worker's own, by the runtime's requests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def answer(repository, reference, method="GET", kind=Kind.MANIFEST, status=200, 
 
 
 def own_pull(pods):
-    """What containerd asks for to pull the worker's image."""
+    """Replay the requests with which containerd pulls the worker's image."""
     pods.runtime_pulls()
     for record in (
         answer(*OWN, "HEAD", status=401),
@@ -41,14 +41,14 @@ def own_pull(pods):
 
 
 @pytest.mark.parametrize("prefix", ["", "localhost:29990/"])
-def test_the_workers_own_pull_is_no_pods(pods, prefix):
+def test_the_workers_own_pull_is_not_attributed_to_a_pod(pods, prefix):
     pods.begin(*parse_image_name(f"{prefix}registry.test/lib/app:v1"))
     own_pull(pods)
     assert not pods.came.is_set()
     assert pods.quiet_in_s() == 0
 
 
-def test_a_pull_by_digest_names_it_twice(pods):
+def test_the_workers_pull_by_digest_may_request_the_name_with_both_head_and_get(pods):
     pods.begin(OWN[0], DIGEST)
     pods.runtime_pulls()
     for method in ("HEAD", "GET"):
@@ -68,7 +68,7 @@ def test_a_pull_by_digest_names_it_twice(pods):
     ],
     ids=["another repository", "another tag", "a digest", "the same image"],
 )
-def test_a_pods_pull_beside_it_is_seen(pods, wanted):
+def test_a_pods_pull_is_detected_during_the_workers_pull(pods, wanted):
     pods.begin(*OWN)
     own_pull(pods)
     pods.answered(wanted)
@@ -90,8 +90,8 @@ def test_a_pod_whose_image_is_not_there_is_seen_when_it_asks_for_the_name(clock)
     assert pods.came.is_set()
 
 
-async def test_prefetching_gives_way_when_a_name_is_asked_for(clock):
-    """The registry's answer takes long where prefetching fills the link."""
+async def test_prefetching_pauses_as_soon_as_a_name_is_looked_up(clock):
+    """The registry's response is slow while prefetching saturates the link."""
     told = []
 
     class Registry:
@@ -113,7 +113,7 @@ async def test_prefetching_gives_way_when_a_name_is_asked_for(clock):
     assert told == [(True, QUIET_S)] * 4 + [(False, 0)] * 4
 
 
-async def test_the_workers_own_pull_does_not_give_way_to_itself(clock):
+async def test_the_workers_own_lookup_does_not_pause_prefetching(clock):
     pods = PodPulls(clock, is_here=lambda *_: None)
     pods.begin(*OWN)
     pods.runtime_pulls()
@@ -123,7 +123,7 @@ async def test_the_workers_own_pull_does_not_give_way_to_itself(clock):
         assert not pods.came.is_set()
 
 
-async def test_whoever_else_asks_for_the_image_before_the_runtime_is_told_to_pull_is_a_pod(pods):
+async def test_a_request_for_the_image_before_the_runtime_is_told_to_pull_is_attributed_to_a_pod(pods):
     pods.begin(*OWN)
     pods.answered(answer(*OWN, client=OWN_CLIENT))
     assert not pods.came.is_set()
@@ -134,7 +134,7 @@ async def test_whoever_else_asks_for_the_image_before_the_runtime_is_told_to_pul
     assert pods.came.is_set()
 
 
-def test_it_is_quiet_some_time_after_the_last_byte(pods, clock):
+def test_prefetching_may_resume_a_quiet_period_after_the_last_byte(pods, clock):
     layer = answer(OWN[0], DIGEST, kind=Kind.BLOB)
     pods.answered(layer)
     clock.now += 100
@@ -146,6 +146,6 @@ def test_it_is_quiet_some_time_after_the_last_byte(pods, clock):
     assert pods.quiet_in_s() == 0
 
 
-def test_the_agents_own_client_is_no_pods(pods):
+def test_the_agents_own_client_is_not_attributed_to_a_pod(pods):
     pods.answered(answer(*OWN, client=OWN_CLIENT))
     assert pods.quiet_in_s() == 0

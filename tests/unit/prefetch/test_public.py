@@ -1,4 +1,4 @@
-"""Which images are fetched without anybody's word: those that the registry gives to anyone."""
+"""Checking that an image is public, which automatic prefetching requires for a pull."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BASIC = ("WWW-Authenticate", 'Basic realm="registry.test"')
 
 
 class Registry:
-    """One that lets in who shows this header, and gives tokens to anybody."""
+    """A registry that requires the Authorization header `wanted`, and issues `token` to anonymous clients."""
 
     def __init__(self, wanted=None, challenge=BASIC, token="anybody"):
         self.wanted = wanted
@@ -42,14 +42,14 @@ def images(registry, policy=None, endpoint=None):
 @pytest.mark.parametrize(
     "registry", [Registry(), Registry("Bearer anybody", BEARER)], ids=["open", "tokens for anybody"]
 )
-async def test_an_image_that_anyone_gets_is_public(registry):
+async def test_an_image_that_an_anonymous_client_can_pull_is_public(registry):
     await images(registry).check(*IMAGE)
 
 
 @pytest.mark.parametrize(
     "registry", [Registry("Basic YQ=="), Registry("Bearer mine", BEARER)], ids=["a password", "a token of one's own"]
 )
-async def test_an_image_that_takes_credentials_is_not(registry):
+async def test_an_image_that_needs_credentials_is_not_public(registry):
     with pytest.raises(RefusedError):
         await images(registry).check(*IMAGE)
 
@@ -65,14 +65,14 @@ async def test_an_image_that_takes_credentials_is_not(registry):
     ],
     ids=["protected", "not mirrored", "the kill switch", "a header of the operator's", "a certificate"],
 )
-async def test_where_the_rules_say_no_the_registry_is_not_asked(policy, endpoint):
+async def test_the_registry_is_not_asked_if_the_rules_forbid_the_image(policy, endpoint):
     registry = Registry()
     with pytest.raises(NotFoundError):
         await images(registry, policy, endpoint).check(*IMAGE)
     assert not registry.asked
 
 
-async def test_a_registry_that_does_not_answer_says_neither():
+async def test_an_unavailable_registry_raises_instead_of_deciding():
     class Silent(Registry):
         async def authorize(self, request):
             raise UnavailableError("no answer")

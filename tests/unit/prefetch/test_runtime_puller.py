@@ -1,4 +1,4 @@
-"""What is told of containerd's answers."""
+"""How the puller reports containerd's errors, and names its leases."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RESOLVE = f'{UNPACK}failed to resolve reference "{IMAGE}": '
         ("x" * 10_000, "x" * 300),
     ],
 )
-def test_why_a_pull_failed_is_told_briefly_and_without_secrets(said, told):
+def test_a_pull_error_is_reported_briefly_and_without_secrets(said, told):
     assert reason(said, has_login=False).startswith(told)
     assert len(reason(said, has_login=True)) <= 300
 
@@ -42,7 +42,7 @@ def test_each_image_has_a_lease_of_its_own():
     assert lease_name(IMAGE) == lease_name(IMAGE) != lease_name("registry.test/lib/app:v2")
 
 
-async def test_a_containerd_that_serves_no_pods_is_told_at_once_and_one_that_is_away_is_tried_again(tmp_path):
+async def test_a_containerd_without_cri_fails_the_job_and_one_that_is_down_is_retried(tmp_path):
     puller = RuntimePuller(tmp_path / "socket", None, None, None)
     with pytest.raises(UnavailableError):
         await puller.has(IMAGE)

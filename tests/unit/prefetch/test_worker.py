@@ -1,4 +1,4 @@
-"""What the worker does with wishes; what pulls is a stand-in here, so that it can hang and fail at will."""
+"""How the worker runs prefetch jobs. The puller is a fake, so that it can hang and fail on demand."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def scene(tmp_path, monkeypatch):
     return Scene(tmp_path)
 
 
-async def test_an_image_is_pulled_once_and_what_is_there_never(scene):
+async def test_a_missing_image_is_pulled_and_a_present_one_is_not(scene):
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.COMMAND))
         assert (await scene.ended()).state is State.DONE
@@ -38,7 +38,7 @@ async def test_an_image_is_pulled_once_and_what_is_there_never(scene):
     assert scene.counted.results == ["pulled", "present"]
 
 
-async def test_a_pull_gives_way_to_a_pod_and_goes_on_when_it_is_quiet(scene):
+async def test_a_pull_yields_to_a_pod_and_resumes_after_the_quiet_period(scene):
     scene.images.gate.clear()
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
@@ -56,7 +56,7 @@ async def test_a_pull_gives_way_to_a_pod_and_goes_on_when_it_is_quiet(scene):
     assert set(scene.ended_unread) == {"registry.test"}, "the agent stops as well"
 
 
-async def test_a_full_disk_is_said_and_nothing_is_begun(scene):
+async def test_a_full_disk_fails_the_job_before_the_pull_starts(scene):
     scene.limits.prefetch_disk_percent_max = 0
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
@@ -77,7 +77,7 @@ async def test_an_image_that_would_fill_the_disk_is_given_up_when_its_size_is_kn
     assert scene.images.cancelled == 1
 
 
-async def test_a_refusal_is_said_and_the_next_image_comes(scene):
+async def test_a_refused_image_fails_with_the_reason_and_the_next_job_runs(scene):
     scene.images.failing = [PullFailedError("the registry refuses it")]
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
@@ -86,7 +86,7 @@ async def test_a_refusal_is_said_and_the_next_image_comes(scene):
         assert scene.wishes.get(IMAGE).reason == "the registry refuses it"
 
 
-async def test_a_runtime_that_is_away_is_waited_for_but_not_for_ever(scene):
+async def test_an_unavailable_runtime_is_retried_a_limited_number_of_times(scene):
     scene.images.failing = [UnavailableError("it is away")] * 3
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.COMMAND))
@@ -97,7 +97,7 @@ async def test_a_runtime_that_is_away_is_waited_for_but_not_for_ever(scene):
         assert (await scene.ended()).reason == "it is away"
 
 
-async def test_what_nobody_thought_of_fails_one_image_and_not_the_agent(scene, caplog):
+async def test_an_unexpected_exception_fails_one_job_and_not_the_agent(scene, caplog):
     scene.images.failing = [KeyError("oddity")]
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
@@ -117,7 +117,7 @@ async def test_nothing_is_pulled_while_mirroring_is_off(scene):
         assert (await scene.ended()).state is State.DONE
 
 
-async def test_what_was_deleted_after_it_was_fetched_is_fetched_again_for_a_command_alone(scene):
+async def test_a_deleted_image_is_fetched_again_only_for_a_command(scene):
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
         await scene.ended()
@@ -131,7 +131,7 @@ async def test_what_was_deleted_after_it_was_fetched_is_fetched_again_for_a_comm
 
 
 @pytest.mark.parametrize("source", [Source.JOIN, Source.COPIES])
-async def test_without_anybodys_word_only_public_images_are_fetched(scene, source):
+async def test_automatic_jobs_pull_only_public_images(scene, source):
     scene.private = True
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, source))
@@ -153,7 +153,7 @@ async def test_credentials_are_read_for_each_pull(scene, tmp_path, caplog):
     assert "first" not in caplog.text
 
 
-async def test_an_agent_that_stops_stops_the_pull(scene):
+async def test_stopping_the_worker_cancels_the_pull(scene):
     scene.images.gate.clear()
     async with scene.working():
         scene.wishes.add(Wish(IMAGE, Source.COMMAND))
@@ -170,7 +170,7 @@ async def test_an_agent_that_stops_stops_the_pull(scene):
         (Wish(IMAGE, Source.JOIN, DIGEST), False, False),
     ],
 )
-async def test_guesses_and_private_images_are_staged_without_credentials(scene, tmp_path, wish, private, staged):
+async def test_predicted_and_private_images_are_staged_without_credentials(scene, tmp_path, wish, private, staged):
     scene.private, scene.limits.prefetch_auth_file = private, tmp_path / "config.json"
     scene.limits.prefetch_auth_file.write_text('{"auths": {"registry.test": {"username": "a", "password": "b"}}}')
     async with scene.working():
@@ -187,7 +187,7 @@ async def test_nothing_of_a_protected_registry_is_staged(scene):
     assert not scene.staged.begun
 
 
-async def test_a_silent_registry_is_waited_for_once_and_its_images_are_staged(scene, monkeypatch):
+async def test_an_unresponsive_registry_is_waited_for_once_and_its_images_are_staged(scene, monkeypatch):
     monkeypatch.setattr(worker_module, "PUBLIC_S_MAX", 0.02)
     scene.registry_away = True
     async with scene.working():
@@ -223,7 +223,7 @@ async def test_staging_ends_when_a_pod_pulls_the_same_image_by_its_tag(scene):
 
 
 @pytest.mark.parametrize(("arrived", "crawls"), [(None, True), (Arrived(1, 1000), True), (Arrived(1000, 1000), False)])
-async def test_an_image_whose_download_crawls_lets_others_go_first(scene, monkeypatch, arrived, crawls):
+async def test_a_very_slow_download_lets_other_jobs_go_first(scene, monkeypatch, arrived, crawls):
     monkeypatch.setattr(worker_module, "TURN_S", 0.05)
     scene.images.gate.clear()
     scene.arrived = arrived

@@ -1,4 +1,4 @@
-"""A prefetch worker in surroundings that a test controls."""
+"""A prefetch worker with fake dependencies that a test controls."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PINNED = f"registry.test/lib/app@{DIGEST}"
 
 
 class Images:
-    """A node's images. `failing` are the next answers to a pull; without one it ends when `gate` opens."""
+    """A fake puller. A pull raises the next exception in `failing`, or else succeeds when `gate` is set."""
 
     disk_factor = 3.0
 
@@ -58,7 +58,7 @@ class Images:
 
 
 class Staged(Images):
-    """The same for images that are staged."""
+    """A fake stager."""
 
     async def expire(self, *, disk_full):
         if disk_full:
@@ -127,7 +127,7 @@ class Scene:
 
     @asynccontextmanager
     async def working(self):
-        around = Surroundings(
+        dependencies = Surroundings(
             self.pods,
             self,
             lambda: self.limits,
@@ -140,7 +140,7 @@ class Scene:
             self.guard,
             "skvaller.internal/app:dev".__eq__,
         )
-        task = asyncio.create_task(Worker(self.wishes, self.open, around).run())
+        task = asyncio.create_task(Worker(self.wishes, self.open, dependencies).run())
         try:
             yield
         finally:

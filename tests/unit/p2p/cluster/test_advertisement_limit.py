@@ -1,4 +1,4 @@
-"""What the cluster is told of a store that has too much: first the tags, then the latest."""
+"""Which keys are advertised when a store has too many: first the tags, then the newest objects."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from mirror.p2p.cluster.advertisement_limit import Advertised
 
 
-def told(advertised: Advertised, known: set[bytes]) -> set[bytes]:
-    """What the cluster knows after the changes, each of which changes something."""
+def published(advertised: Advertised, known: set[bytes]) -> set[bytes]:
+    """Apply the pending changes to `known` and return it. Asserts that no change is redundant."""
     withdrawn, added = map(set, advertised.changes())
     assert withdrawn <= known
     assert not added & known
@@ -19,33 +19,33 @@ def told(advertised: Advertised, known: set[bytes]) -> set[bytes]:
     return known
 
 
-def test_the_latest_are_told_and_the_others_come_back_when_there_is_room() -> None:
+def test_the_newest_objects_are_advertised_and_older_ones_return_when_they_fit() -> None:
     advertised, known = Advertised(2), set[bytes]()
     for key in (b"1", b"2", b"3", b"4"):
         advertised.add(key)
-    assert told(advertised, known) == {b"3", b"4"}
+    assert published(advertised, known) == {b"3", b"4"}
     assert advertised.left_out == 2
     advertised.remove(b"4")
-    assert told(advertised, known) == {b"2", b"3"}
+    assert published(advertised, known) == {b"2", b"3"}
     advertised.add(b"5")
-    assert told(advertised, known) == {b"3", b"5"}
+    assert published(advertised, known) == {b"3", b"5"}
 
 
-def test_a_tag_and_its_manifest_take_the_place_of_what_no_tag_means() -> None:
+def test_a_tag_and_its_manifest_displace_untagged_objects() -> None:
     advertised, known = Advertised(3), set[bytes]()
     for key in (b"manifest", b"2", b"3", b"4"):
         advertised.add(key)
-    assert told(advertised, known) == {b"2", b"3", b"4"}
+    assert published(advertised, known) == {b"2", b"3", b"4"}
     advertised.add_tag(b"tag", b"manifest")
-    assert told(advertised, known) == {b"tag", b"manifest", b"4"}
+    assert published(advertised, known) == {b"tag", b"manifest", b"4"}
     advertised.remove_tag(b"tag")
-    assert told(advertised, known) == {b"2", b"3", b"4"}
+    assert published(advertised, known) == {b"2", b"3", b"4"}
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_comes_and_goes_no_tag_is_left_out_for_anything_else(seed: int) -> None:
-    chance, room = Random(seed), 8
-    advertised, known = Advertised(room), set[bytes]()
+def test_no_sequence_of_changes_omits_a_tag_in_favour_of_another_object(seed: int) -> None:
+    chance, limit = Random(seed), 8
+    advertised, known = Advertised(limit), set[bytes]()
     content: set[bytes] = set()
     tags: dict[bytes, bytes] = {}
     for _ in range(200):
@@ -65,6 +65,6 @@ def test_whatever_comes_and_goes_no_tag_is_left_out_for_anything_else(seed: int)
                 advertised.remove_tag(tag)
         everything = content | tags.keys()
         first = everything & {*tags, *tags.values()}
-        assert told(advertised, known) <= everything
-        assert len(known) == min(room, len(everything)) == len(everything) - advertised.left_out
+        assert published(advertised, known) <= everything
+        assert len(known) == min(limit, len(everything)) == len(everything) - advertised.left_out
         assert first <= known or known <= first

@@ -1,4 +1,4 @@
-"""What nodes tell each other of images in use."""
+"""Sharing the images in use between nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.unit.prefetch.shared_cluster import SharedCluster
 APP, WEB = (Use(f"registry.test/lib/{name}:v1", Digest.of(name.encode())) for name in ("app", "web"))
 
 
-def test_members_hear_who_uses_an_image_until_it_is_used_no_more() -> None:
+def test_members_see_the_users_of_an_image_until_they_withdraw_it() -> None:
     cluster = SharedCluster()
     one, other, looking = (ClusterUses(cluster.add(name)) for name in ("one", "other", "looking"))
     one.tell({APP, WEB})
@@ -27,7 +27,7 @@ def test_members_hear_who_uses_an_image_until_it_is_used_no_more() -> None:
     assert [each.name for each in looking.who(UseWord.TOLD)] == ["other"], "it uses nothing, and says so"
 
 
-def test_it_is_wanted_while_any_member_says_so() -> None:
+def test_images_in_use_are_wanted_while_any_member_sets_the_flag() -> None:
     cluster = SharedCluster()
     one, other = (ClusterUses(cluster.add(name)) for name in ("one", "other"))
     assert not one.wanted
@@ -39,7 +39,7 @@ def test_it_is_wanted_while_any_member_says_so() -> None:
     assert [each.name for each in one.who(UseWord.COPIES)] == ["other"]
 
 
-def test_a_node_names_no_more_images_than_have_room() -> None:
+def test_a_node_advertises_a_limited_number_of_images() -> None:
     cluster = SharedCluster()
     node = cluster.add("one")
     ClusterUses(node).tell({Use(f"registry.test/a:v{number}", APP.digest) for number in range(USES_MAX + 5)})

@@ -1,4 +1,4 @@
-"""What the mirror says to the cluster, and what it makes of what others say."""
+"""How the mirror advertises its store, and how it reads members and holders from the index."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OLD, NEW = Digest.of(b"old"), Digest.of(b"new", "sha512")
 
 @dataclass
 class FakeNode:
-    """A gossip node that is all of the cluster."""
+    """A fake gossip node that holds the keys of the whole cluster."""
 
     keys: set[bytes] = field(default_factory=set)
     others: list[Member] = field(default_factory=list)
@@ -73,7 +73,7 @@ def cluster(node: FakeNode) -> Cluster:
 
 
 class OneListing:
-    """A store that tells some events, and then nothing more."""
+    """A store that yields one batch of events, and then ends its stream."""
 
     def __init__(self, *events: StoreEvent) -> None:
         self._events = list(events)
@@ -82,13 +82,13 @@ class OneListing:
         yield self._events
 
 
-async def test_the_elements_are_what_the_store_can_serve(node: FakeNode) -> None:
+async def test_the_advertised_keys_match_the_content_of_the_store(node: FakeNode) -> None:
     events = (ContentAdded(OLD), ContentAdded(NEW), ContentRemoved(OLD), TagSet(REPOSITORY, TAG, NEW, 5))
     await cluster(node).advertise(OneListing(*events))  # type: ignore[arg-type]
     assert node.keys == {content_key(NEW), stored(NEW, 5)}
 
 
-async def test_a_long_listing_leaves_the_event_loop_its_turns(node: FakeNode) -> None:
+async def test_a_long_listing_does_not_block_the_event_loop(node: FakeNode) -> None:
     digests = [Digest.of(b"%d" % number) for number in range(20 * STEP_EVENTS)]
     telling = asyncio.create_task(cluster(node).advertise(OneListing(*map(ContentAdded, digests))))  # type: ignore[arg-type]
     turns, most = 0, 0
@@ -101,7 +101,7 @@ async def test_a_long_listing_leaves_the_event_loop_its_turns(node: FakeNode) ->
     assert most <= STEP_EVENTS
 
 
-async def test_a_store_with_more_than_fits_tells_its_tags_and_counts_what_is_left_out(
+async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted_keys(
     node: FakeNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.p2p.cluster.index.Advertised", lambda: Advertised(4))
@@ -113,7 +113,7 @@ async def test_a_store_with_more_than_fits_tells_its_tags_and_counts_what_is_lef
     assert "exceeds the index limit by 3 objects" in caplog.text
 
 
-async def test_a_tag_that_moved_is_one_element(node: FakeNode) -> None:
+async def test_a_moved_tag_has_only_one_key(node: FakeNode) -> None:
     both = cluster(node)
     await both.advertise(OneListing(TagSet(REPOSITORY, TAG, OLD, 5), TagSet(REPOSITORY, TAG, NEW, 6)))  # type: ignore[arg-type]
     assert node.keys == {stored(NEW, 6)}
@@ -121,7 +121,7 @@ async def test_a_tag_that_moved_is_one_element(node: FakeNode) -> None:
     assert node.keys == set()
 
 
-def test_the_latest_of_what_is_known_of_a_tag_counts(node: FakeNode) -> None:
+def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: FakeNode) -> None:
     for digest, at in ((OLD, 2), (NEW, 10), (OLD, 9)):
         node.keys.add(stored(digest, at))
     node.keys.add(TagElement(TagFact.STORED, 99, OLD, tag_group(REPOSITORY, Tag("v2"))).key)
@@ -148,7 +148,7 @@ def test_a_holder_is_reached_at_the_address_and_port_of_its_record(node: FakeNod
     assert holders[0].zone == "zone-a"
 
 
-def test_a_coordinator_that_has_just_started_hears_of_all_leaders_in_time(node: FakeNode) -> None:
+def test_a_new_coordinator_enters_the_roster_in_time_to_learn_of_all_leaders(node: FakeNode) -> None:
     now = 0.0
     here = Cluster(node, lambda: now)  # type: ignore[arg-type]
     node.others = [member(f"node{number}") for number in range(900)]

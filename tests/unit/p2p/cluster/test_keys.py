@@ -1,4 +1,4 @@
-"""The bytes that the mirror puts into the gossiped set, and what any member may put there."""
+"""Encoding and parsing the keys of the index, including arbitrary bytes from other members."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ OLD, NEW = Digest.of(b"old"), Digest.of(b"new", "sha512")
 
 
 @given(st.binary(max_size=120), st.sampled_from([b"", b"T", b"V", b"I", b"K", b"U", b"U\x01"]))
-def test_any_element_of_any_member_can_be_read(key: bytes, word: bytes) -> None:
+def test_parsing_arbitrary_bytes_raises_nothing(key: bytes, word: bytes) -> None:
     group_of(word + key)
     Use.parse(word + key)
 
 
 @given(st.integers(0, 2**63), st.sampled_from([OLD, NEW]), st.sampled_from(TagFact))
-def test_a_tag_written_is_the_tag_read(at: int, digest: Digest, word: TagFact) -> None:
+def test_a_tag_key_round_trips(at: int, digest: Digest, word: TagFact) -> None:
     element = TagElement(word, at, None if word is TagFact.INVALIDATED else digest, tag_group(REPOSITORY, TAG))
     assert TagElement.parse(element.key) == element
     assert group_of(element.key) == b"registry.test:5000/lib/app:v1"
 
 
-def test_content_is_no_tag() -> None:
+def test_a_content_key_has_33_bytes_and_no_group() -> None:
     assert group_of(content_key(OLD)) is None
     assert len(content_key(OLD)) == 33
 
 
 @given(st.integers(0, 2**63), st.booleans())
-def test_a_switch_written_is_the_switch_read(at: int, mirroring: bool) -> None:
+def test_a_switch_key_round_trips(at: int, mirroring: bool) -> None:
     element = SwitchElement(at, mirroring)
     assert SwitchElement.parse(element.key) == element
     assert group_of(element.key) == SWITCH_GROUP
@@ -51,7 +51,7 @@ def test_a_switch_written_is_the_switch_read(at: int, mirroring: bool) -> None:
 
 
 @given(st.sampled_from(["registry.test:5000/lib/app:v1", "docker.io/library/nginx:latest", "r.io/a/b"]))
-def test_a_use_written_is_the_use_read(name: str) -> None:
+def test_a_use_key_round_trips(name: str) -> None:
     for digest in (OLD, NEW):
         use = Use(name if name.count(":") else f"{name}@{digest}", digest)
         assert Use.parse(use.key) == use
@@ -59,7 +59,7 @@ def test_a_use_written_is_the_use_read(name: str) -> None:
         assert TagElement.parse(use.key) is None
 
 
-def test_what_is_said_of_uses_is_in_their_group_and_is_none() -> None:
+def test_use_flags_are_in_the_use_group_but_do_not_parse_as_uses() -> None:
     for word in UseWord:
         assert group_of(word.value) == USE_GROUP
         assert Use.parse(word.value) is None

@@ -1,4 +1,4 @@
-"""What one member protects all of them protect, whatever their own files say, and nothing else."""
+"""All members protect exactly the registries that at least one member's rules protect."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CORP = Protection.of([("registry.corp", True)])
 
 
 class Member(FakeNode):
-    """A member that has all keys, with others that hold some of them."""
+    """A fake node that sees all keys, and reports node-b as the holder of each."""
 
     def holders(self, key: bytes, limit: int) -> list[SimpleNamespace]:
         return [SimpleNamespace(name="node-b")][:limit]
@@ -39,7 +39,7 @@ def exchange(node: Member) -> ProtectionExchange:
         ("docker.io", ["*.corp"], ""),
     ],
 )
-def test_the_nearest_rule_is_a_registrys(registry: str, names: list[str], found: str) -> None:
+def test_the_most_specific_rule_applies_to_a_registry(registry: str, names: list[str], found: str) -> None:
     assert find_rule(registry, names) == found
 
 
@@ -51,7 +51,7 @@ def test_the_nearest_rule_is_a_registrys(registry: str, names: list[str], found:
         [("[fd00::7]:5000", True), ("a b,c!%", True), ("!odd", True)],
     ],
 )
-def test_what_is_protected_reads_as_it_was_written(rules: list[tuple[str, bool]]) -> None:
+def test_a_protection_round_trips_through_its_string(rules: list[tuple[str, bool]]) -> None:
     protection = Protection.of(rules)
     assert Protection.parse(str(protection)) == protection
     assert str(protection).isprintable()
@@ -60,11 +60,11 @@ def test_what_is_protected_reads_as_it_was_written(rules: list[tuple[str, bool]]
 
 
 @pytest.mark.parametrize("text", ["", "!", ",", "!docker.io", " ", "!," * 20_000])
-def test_nonsense_protects_nothing(text: str) -> None:
+def test_malformed_text_protects_nothing(text: str) -> None:
     assert not Protection.parse(text)
 
 
-def test_rules_that_do_not_fit_into_one_element_protect_the_same_together() -> None:
+def test_rules_that_are_split_over_several_keys_protect_the_same_registries() -> None:
     rules = [(f"registry-{number}.corp", True) for number in range(200)]
     rules += [("*.example", True), ("open.example", False), ("docker.io", False)]
     parts = Protection.of(rules).parts()
@@ -75,7 +75,7 @@ def test_rules_that_do_not_fit_into_one_element_protect_the_same_together() -> N
     assert together.covers("other.example")
 
 
-def test_members_keep_to_what_one_of_them_protects_for_as_long_as_it_does(caplog: pytest.LogCaptureFixture) -> None:
+def test_members_enforce_another_members_protection_until_it_is_withdrawn(caplog: pytest.LogCaptureFixture) -> None:
     node = Member()
     theirs, ours = exchange(node), exchange(node)
     theirs.exchange(CORP)
@@ -90,14 +90,14 @@ def test_members_keep_to_what_one_of_them_protects_for_as_long_as_it_does(caplog
     assert not node.keys
 
 
-def test_who_has_the_same_rules_hears_nothing_new(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_with_the_same_rules_gets_no_new_rules_and_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     node = Member()
     exchange(node).exchange(CORP)
     assert not exchange(node).exchange(CORP)
     assert not caplog.records
 
 
-def test_the_element_is_of_a_kind_of_its_own_and_no_tag() -> None:
+def test_a_protection_key_has_its_own_group_and_is_not_a_tag_key() -> None:
     key = PROTECTION_GROUP + str(CORP).encode()
     assert group_of(key) == PROTECTION_GROUP
     assert TagElement.parse(key) is None

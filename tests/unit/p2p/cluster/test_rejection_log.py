@@ -1,4 +1,4 @@
-"""Whom this node refuses is logged, but not for every attempt."""
+"""Rejected gossip connections are logged, but not on every attempt."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-def test_who_tries_again_and_again_is_logged_now_and_then(clock: list[float], caplog: pytest.LogCaptureFixture) -> None:
+def test_a_repeated_rejection_is_logged_once_per_interval(clock: list[float], caplog: pytest.LogCaptureFixture) -> None:
     refused = Refusals()
     for _ in range(TIMES_MIN - 1):
         refused.note("a: another secret")
@@ -32,7 +32,7 @@ def test_who_tries_again_and_again_is_logged_now_and_then(clock: list[float], ca
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_crowd_of_strangers_takes_little_memory() -> None:
+def test_the_number_of_tracked_reasons_is_limited() -> None:
     refused = Refusals()
     for _ in range(TIMES_MIN):
         for number in range(10 * REASONS_MAX):

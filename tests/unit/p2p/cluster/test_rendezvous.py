@@ -1,4 +1,4 @@
-"""Who coordinates what: all nodes say the same, and a member that goes takes nothing with it but its own."""
+"""Choosing coordinators: all nodes agree, and a member that leaves affects only the objects that it coordinated."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def nodes(count: int, zones: str = "a") -> list[Place]:
 
 
 @given(places, st.binary(max_size=40), st.randoms())
-def test_all_nodes_name_the_same_coordinators_in_whatever_order_they_know_each_other(
+def test_all_nodes_choose_the_same_coordinators_whatever_the_order_of_members(
     members: list[Place], key: bytes, random: object
 ) -> None:
     known = [roster(me, members[::-1] if number % 2 else members) for number, me in enumerate(members)]
@@ -42,7 +42,7 @@ def test_coordinators_are_members_of_their_zone_each_named_once(members: list[Pl
     assert len(named) == min(RANKS, sum(place.zone == members[0].zone for place in members))
 
 
-def test_a_member_that_goes_moves_only_what_it_coordinated_and_that_to_the_next_in_rank() -> None:
+def test_only_the_objects_of_a_leaving_member_move_and_they_move_to_the_next_in_rank() -> None:
     members = nodes(50)
     before = roster(members[0], members)
     gone = members[7]
@@ -55,7 +55,7 @@ def test_a_member_that_goes_moves_only_what_it_coordinated_and_that_to_the_next_
     assert moved
 
 
-def test_nobody_coordinates_more_than_twice_its_share() -> None:
+def test_every_member_coordinates_about_an_equal_share() -> None:
     """2,000 objects over 20 members are 100 each, with a standard deviation of 10 if the hash is even."""
     members = nodes(20)
     first = Counter(roster(members[0], members).in_cluster(key)[0] for key in KEYS)
@@ -64,7 +64,7 @@ def test_nobody_coordinates_more_than_twice_its_share() -> None:
     assert min(first.values()) >= 0.5 * len(KEYS) / len(members)
 
 
-def test_what_a_member_coordinated_is_shared_by_all_when_it_goes() -> None:
+def test_the_objects_of_a_leaving_member_spread_over_the_other_members() -> None:
     members = nodes(20)
     here = roster(members[0], members)
     second = Counter(here.in_cluster(key)[1] for key in KEYS if here.in_cluster(key)[0] == members[3].name)
@@ -77,7 +77,7 @@ def test_a_node_alone_coordinates_everything_itself() -> None:
     assert (alone.size, alone.zoned) == (1, False)
 
 
-def test_there_are_zones_when_a_member_is_in_another() -> None:
+def test_a_roster_is_zoned_if_a_member_is_in_another_zone() -> None:
     members = nodes(6, "ab")
     assert roster(members[0], members).zoned
     assert not roster(members[0], members[::2]).zoned

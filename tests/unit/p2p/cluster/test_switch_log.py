@@ -8,7 +8,7 @@ from mirror.p2p.cluster.switch_log import SwitchLog
 from tests.unit.p2p.cluster.test_tags import NOW, FakeNode, cluster_tags
 
 
-def test_each_state_is_logged_once_with_who_asked(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_change_is_logged_once_with_its_requester(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
     switch = cluster_tags(node)
     here, there = SwitchLog(node), SwitchLog(node)  # type: ignore[arg-type]
@@ -27,7 +27,7 @@ def test_each_state_is_logged_once_with_who_asked(caplog: pytest.LogCaptureFixtu
     ]
 
 
-def test_who_joins_while_it_is_on_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_that_joins_while_mirroring_is_on_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
     cluster_tags(node).switch(on=True, now=NOW)
     SwitchLog(node).look()  # type: ignore[arg-type]

@@ -54,7 +54,7 @@ class Agent:
         self.notes.heard(ContentRemoved(digest))
 
     async def settle(self) -> None:
-        for _ in range(2):  # the second time, the notes hear of their own elements
+        for _ in range(2):  # the second pass reads the keys that the first one published
             await self.notes.settle()
             await self.notes.save()
 
@@ -111,7 +111,7 @@ async def test_an_image_that_arrives_while_no_file_can_be_opened_gets_its_platfo
     assert (known.last, known.shown) == (None, image)
 
 
-async def test_the_event_loop_turns_while_many_notes_are_loaded_and_published(agent: Agent) -> None:
+async def test_loading_and_publishing_many_notes_does_not_block_the_event_loop(agent: Agent) -> None:
     for number in range(3 * STEP_ITEMS):
         image = agent.add({"number": number})
         agent.stored[image] = [fact_key(b"%s.%d" % (GROUP, number), Fact(Origin.REGISTRY, NOW, image)).decode()]

@@ -1,4 +1,4 @@
-"""The rule for what a tag means, case by case."""
+"""The rule that decides a tag's digest without the registry, case by case."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_a_tag_means_on_an_arm64_node_in_any_order_of_the_facts(case: str) -> None:
+def test_a_tag_resolves_correctly_on_an_arm64_node_in_any_order_of_the_facts(case: str) -> None:
     digest, facts = CASES[case]
     for order in permutations(facts):
         meaning = decide(order, ARM[0], NOW)
         assert (meaning.digest if meaning else None) == digest
 
 
-def test_only_a_later_answer_ends_a_recall() -> None:
+def test_only_a_later_answer_ends_an_invalidation() -> None:
     facts = [Fact(INVALIDATION, 5, None), Fact(INVALIDATION, FUTURE, None)]
     meanings = [Fact(REGISTRY, 5, OLD), Fact(IMPORT, 6, OLD), Fact(REGISTRY, 6, OLD)]
     assert [recall(facts, each, NOW) for each in meanings] == [facts[0], facts[0], None]
@@ -69,7 +69,7 @@ def test_a_new_answer_outranks_one_of_the_same_second_or_of_a_clock_that_is_ahea
     st.sampled_from([OLD, OTHER, None]),
     st.sampled_from([(), AMD + ARM]),
 )
-def test_a_fact_written_is_the_fact_read(origin, at_ms, digest, platforms) -> None:
+def test_a_fact_key_round_trips(origin, at_ms, digest, platforms) -> None:
     key = fact_key(GROUP, fact := Fact(origin, at_ms, digest, platforms))
     assert (parse_fact(key), group_of(key)) == ((GROUP, fact), GROUP)
 

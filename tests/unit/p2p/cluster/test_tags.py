@@ -1,4 +1,4 @@
-"""What nodes tell each other of tags and of the switch, and what each makes of it."""
+"""Sharing facts about tags, and the kill switch, between nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NOW = 1_000_000
 
 @dataclass
 class FakeNode:
-    """A gossip node that is all of the cluster."""
+    """A fake gossip node that holds the keys of the whole cluster."""
 
     keys: set[bytes] = field(default_factory=set)
 
@@ -64,7 +64,7 @@ def verified(digest: Digest, at: int) -> bytes:
     return TagElement(TagFact.VERIFIED, at, digest, tag_group(REPOSITORY, TAG)).key
 
 
-def test_verified_and_stored_meanings_are_told_apart_and_the_latest_of_each_counts(node: FakeNode) -> None:
+def test_verified_and_stored_digests_are_kept_apart_and_the_newest_of_each_applies(node: FakeNode) -> None:
     node.keys = {verified(OLD, NOW - 50), verified(NEW, NOW - 10), stored(OLD, NOW - 1), stored(NEW, NOW - 2)}
     known = cluster_tags(node).known(REPOSITORY, TAG, NOW)
     assert known == Known(NEW, NOW - 10, OLD)
@@ -86,7 +86,7 @@ def test_a_direct_pull_counts_only_if_no_agent_has_had_an_answer_since(node: Fak
     assert not pulled_directly(None)
 
 
-def test_the_latest_that_others_verified_are_told_with_a_member_that_did(node: FakeNode) -> None:
+def test_tags_verified_elsewhere_are_listed_newest_first_with_a_member(node: FakeNode) -> None:
     node.keys = {verified(OLD, NOW - 50), verified(NEW, NOW - 10), stored(OLD, NOW), b"T of no sense"}
     assert cluster_tags(node).verified_elsewhere(2) == [
         Verified("other", REPOSITORY, TAG, NEW),
@@ -96,12 +96,12 @@ def test_the_latest_that_others_verified_are_told_with_a_member_that_did(node: F
 
 
 @pytest.mark.parametrize("at", [NOW - VERIFIED_S_MAX, NOW + 3600])
-def test_what_was_verified_long_ago_or_by_a_wrong_clock_counts_for_nothing(node: FakeNode, at: int) -> None:
+def test_an_expired_or_future_verification_is_ignored(node: FakeNode, at: int) -> None:
     node.keys = {verified(NEW, at), stored(OLD, 5)}
     assert cluster_tags(node).known(REPOSITORY, TAG, NOW).last == OLD
 
 
-def test_what_any_node_said_lately_is_not_said_again(node: FakeNode) -> None:
+def test_a_recent_verification_by_any_node_is_not_published_again(node: FakeNode) -> None:
     this = cluster_tags(node)
     node.keys = {verified(OLD, NOW - 5)}
     this.verified(REPOSITORY, TAG, OLD, NOW, 60)
@@ -112,14 +112,14 @@ def test_what_any_node_said_lately_is_not_said_again(node: FakeNode) -> None:
     assert node.keys == {verified(OLD, NOW - 5), verified(NEW, NOW + 61)}, "of itself, a node keeps the last word"
 
 
-def test_an_older_meaning_that_comes_late_does_not_take_the_place_of_a_newer_one(node: FakeNode) -> None:
+def test_a_delayed_older_answer_does_not_replace_a_newer_one(node: FakeNode) -> None:
     this = cluster_tags(node)
     this.verified(REPOSITORY, TAG, NEW, NOW + 0.4, 60)
     this.verified(REPOSITORY, TAG, OLD, NOW - 0.1, 60)
     assert node.keys == {verified(NEW, NOW)}
 
 
-def test_a_meaning_that_another_node_knows_better_is_withdrawn(node: FakeNode) -> None:
+def test_a_verification_is_withdrawn_when_another_node_has_a_newer_digest(node: FakeNode) -> None:
     this = cluster_tags(node)
     this.verified(REPOSITORY, TAG, OLD, NOW, 60)
     this.tidy(NOW + 1)
@@ -140,7 +140,7 @@ def test_an_invalidation_outranks_a_clock_that_is_ahead_until_the_registry_is_as
     assert this.known(REPOSITORY, TAG, NOW + 31).fresh(NOW + 31, 300) == NEW
 
 
-def test_verifying_after_an_invalidation_is_told_at_once(node: FakeNode) -> None:
+def test_a_verification_after_an_invalidation_is_published_at_once(node: FakeNode) -> None:
     this = cluster_tags(node)
     this.verified(REPOSITORY, TAG, OLD, NOW, 60)
     this.invalidate(REPOSITORY, TAG, NOW + 1)
@@ -148,7 +148,9 @@ def test_verifying_after_an_invalidation_is_told_at_once(node: FakeNode) -> None
     assert this.known(REPOSITORY, TAG, NOW + 2).fresh(NOW + 2, 300) == OLD
 
 
-def test_what_a_node_says_is_bounded_and_goes_after_a_day(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_nodes_verifications_are_limited_and_expire_after_a_day(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cluster_tags_module, "VERIFIED_MAX", 3)
     this = cluster_tags(node)
     for number in range(5):
@@ -162,7 +164,7 @@ def is_on(each: ClusterTags) -> bool:
     return each.mirroring
 
 
-def test_the_switch_of_all_nodes_is_taken_up_by_each_and_outlives_the_one_that_threw_it(node: FakeNode) -> None:
+def test_every_node_repeats_the_switch_so_that_it_outlives_the_node_that_set_it(node: FakeNode) -> None:
     one, other = cluster_tags(node), cluster_tags(node)
     assert is_on(one)
     one.switch(on=False, now=NOW)
@@ -177,7 +179,7 @@ def test_the_switch_of_all_nodes_is_taken_up_by_each_and_outlives_the_one_that_t
     assert node.keys == {SwitchElement(NOW + 1, mirroring=True).key}
 
 
-def test_the_tags_of_a_repository_are_those_that_mean_something_to_anybody(node: FakeNode) -> None:
+def test_a_repositorys_tags_are_those_with_a_last_known_digest(node: FakeNode) -> None:
     def stored_as(name: str) -> bytes:
         return TagElement(TagFact.STORED, NOW, OLD, name.encode()).key
 
