@@ -1,4 +1,6 @@
-"""Settings that can change while the agent runs do, the others are told, and a wrong file changes nothing."""
+"""Reloadable settings take effect, the others are reported as needing a restart, and an invalid file changes
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ NGINX = Repository("docker.io", "library/nginx")
 
 
 class Stage:
-    """A configuration file and what is in force of it."""
+    """A configuration file, and the live settings that follow it."""
 
     def __init__(self, directory: Path) -> None:
         self.file = directory / "skvaller.toml"
@@ -38,7 +40,7 @@ class Stage:
         self.live = LiveSettings(read(), read, self.file, self.metrics.live())
 
     def write(self, text: str) -> None:
-        """Replace the file as a ConfigMap's is replaced: by another one."""
+        """Replace the file by renaming a new one over it, as Kubernetes does for a ConfigMap."""
         new = self.file.with_suffix(".new")
         new.write_text(f'registries_dir = "{self.hosts}"\n{text}')
         new.replace(self.file)
@@ -63,7 +65,7 @@ def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stage:
     return Stage(tmp_path)
 
 
-async def test_a_file_that_changes_is_in_force_soon(stage: Stage) -> None:
+async def test_a_changed_file_takes_effect(stage: Stage) -> None:
     assert stage.live.policy.mirrors(NGINX, Tag("latest"))
     async with stage.watching():
         stage.write('log_level = "error"\n[registries."docker.io"]\nurl = "http://cache"\nexclude = ["*:latest"]\n')
@@ -73,7 +75,7 @@ async def test_a_file_that_changes_is_in_force_soon(stage: Stage) -> None:
     assert stage.sample("skvaller_reloads_total", result="done") == 1
 
 
-async def test_a_wrong_file_changes_nothing_and_is_told(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_invalid_file_changes_nothing_and_is_logged(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     async with stage.watching():
         stage.write('[registries."docker.io"]\nexclude = "*"\n')
         await until(lambda: stage.sample("skvaller_reloads_total", result="refused") == 1)
@@ -85,7 +87,7 @@ async def test_a_wrong_file_changes_nothing_and_is_told(stage: Stage, caplog: py
         await until(lambda: not stage.live.mirroring)
 
 
-async def test_a_setting_that_needs_a_restart_is_told(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_setting_that_needs_a_restart_is_logged(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     async with stage.watching():
         stage.write("peer_port = 1234\n")
         await until(lambda: stage.sample("skvaller_reloads_total", result="done") == 1)
@@ -110,7 +112,7 @@ async def test_the_state_names_what_is_not_in_effect_until_the_file_is_corrected
         await until(lambda: stage.live.state() == well)
 
 
-async def test_hosts_files_that_come_and_go_are_in_force_soon(stage: Stage) -> None:
+async def test_adding_and_removing_a_hosts_file_takes_effect(stage: Stage) -> None:
     async with stage.watching():
         file = stage.hosts / "docker.io" / "hosts.toml"
         file.parent.mkdir()
@@ -120,7 +122,7 @@ async def test_hosts_files_that_come_and_go_are_in_force_soon(stage: Stage) -> N
         await until(lambda: len(stage.live.registries.endpoints("docker.io")) == 1)
 
 
-async def test_credentials_in_a_hosts_file_are_none_for_a_protected_registry(stage: Stage) -> None:
+async def test_credentials_in_a_hosts_file_are_not_sent_to_a_protected_registry(stage: Stage) -> None:
     file = stage.hosts / "registry.corp" / "hosts.toml"
     file.parent.mkdir()
     headers = '.header]\nauthorization = "Basic secret"\nX-Key = "1"\n'
@@ -148,7 +150,7 @@ async def test_certificates_that_are_renewed_are_read_again(stage: Stage, tmp_pa
         await until(lambda: stage.sample("skvaller_reloads_total", result="done") != before)
 
 
-async def test_certificates_that_are_still_being_written_are_in_force_once_they_are_whole(
+async def test_a_certificate_that_is_still_being_written_takes_effect_once_complete(
     stage: Stage, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ca = tmp_path / "ca.pem"
@@ -163,15 +165,13 @@ async def test_certificates_that_are_still_being_written_are_in_force_once_they_
         await until(lambda: stage.live.registries.files == [ca])
 
 
-async def test_what_did_not_change_is_not_read_again(stage: Stage) -> None:
+async def test_unchanged_files_are_not_reloaded(stage: Stage) -> None:
     async with stage.watching():
         await asyncio.sleep(0.2)
     assert not stage.sample("skvaller_reloads_total", result="done")
 
 
-async def test_when_it_is_asked_for_the_settings_are_read_at_once(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reload_reads_the_settings_at_once(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_module, "POLL_S", 60.0)
     async with stage.watching():
         stage.live.reload()
@@ -192,5 +192,5 @@ async def test_the_kill_switch_holds_until_the_setting_itself_changes(stage: Sta
     assert stage.live.policy.mirrors(NGINX, Tag("latest"))
 
 
-def test_what_is_reloaded_are_settings() -> None:
+def test_every_reloaded_name_is_a_setting() -> None:
     assert {setting.name for setting in fields(Settings)} >= RELOADED

@@ -1,4 +1,4 @@
-"""The disk guard against the kubelet's thresholds. Large disks are described, since no test can make one."""
+"""The disk guard against the kubelet's thresholds. `statvfs` is faked, because a test cannot create a large disk."""
 
 import errno
 import os
@@ -21,7 +21,7 @@ def describe(monkeypatch, *, size, free, inodes=1_000_000, free_inodes=900_000):
 
 
 @given(st.integers(1000, 10**13), st.floats(0, 1), st.integers(1000, 10**9), st.floats(0, 1))
-def test_what_the_guard_allows_never_makes_a_kubelet_evict(size, free_share, inodes, free_inode_share):
+def test_the_guard_never_allows_writes_that_make_a_kubelet_evict(size, free_share, inodes, free_inode_share):
     free, free_inodes = int(size * free_share), int(inodes * free_inode_share)
     with pytest.MonkeyPatch.context() as monkeypatch:
         describe(monkeypatch, size=size, free=free, inodes=inodes, free_inodes=free_inodes)

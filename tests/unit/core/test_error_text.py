@@ -1,4 +1,4 @@
-"""Errors are told without numbers, names of classes and parts of a library's inside."""
+"""Error messages contain no error numbers, class names or library internals."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RAW = re.compile(r"Errno|Error|ssl:|\(|\[|None")
 
 
 class NoNames(aiohttp.ThreadedResolver):
-    """A name server that knows nobody."""
+    """A resolver that knows no names."""
 
     async def resolve(self, *_: object, **__: object) -> list[aiohttp.abc.ResolveResult]:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -37,13 +37,13 @@ async def failure(url: str) -> str:
     return in_words(raised.value)
 
 
-async def test_what_a_connection_can_meet() -> None:
+async def test_a_refused_connection_and_an_unknown_host_have_plain_messages() -> None:
     port = free_port()
     assert await failure(f"https://{HOST}:{port}/") == f"the connection to {HOST}:{port} was refused"
     assert await failure("http://registry.invalid/") == "the name registry.invalid cannot be resolved"
 
 
-async def test_what_a_server_can_do_wrong() -> None:
+async def test_a_disconnect_a_timeout_and_a_tls_failure_have_plain_messages() -> None:
     async def speak_plainly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -57,25 +57,25 @@ async def test_what_a_server_can_do_wrong() -> None:
         await reader.read()
         writer.close()
 
-    for scheme, behave, told in (
+    for scheme, behave, expected in (
         ("http", close, "the connection was closed without an answer"),
         ("http", wait, "the request timed out"),
         ("https", speak_plainly, "TLS failed to "),
     ):
         async with await asyncio.start_server(behave, HOST, 0) as server:
-            words = await failure(f"{scheme}://{HOST}:{server.sockets[0].getsockname()[1]}/")
-        assert words.startswith(told)
-        assert not RAW.search(words)
+            message = await failure(f"{scheme}://{HOST}:{server.sockets[0].getsockname()[1]}/")
+        assert message.startswith(expected)
+        assert not RAW.search(message)
 
 
-def test_files(tmp_path: Path) -> None:
-    for path, told in ((tmp_path / "none", "No such file or directory"), (tmp_path, "Is a directory")):
+def test_a_file_error_names_the_file_and_the_cause(tmp_path: Path) -> None:
+    for path, expected in ((tmp_path / "none", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(OSError, match="Errno") as raised:
             path.read_bytes()
-        assert in_words(raised.value) == f"{path}: {told}"
+        assert in_words(raised.value) == f"{path}: {expected}"
 
 
-def test_what_is_not_known_is_told_as_it_is() -> None:
+def test_other_errors_keep_their_own_message_without_internals() -> None:
     assert in_words(ValueError("a URL with a blank")) == "a URL with a blank"
     assert in_words(ValueError()) == "ValueError"
     assert in_words(EpochFileError(2, "cannot read the epoch file")) == "cannot read the epoch file"
@@ -87,7 +87,7 @@ def test_what_is_not_known_is_told_as_it_is() -> None:
     assert in_words(untrusted) == "the certificate is not trusted: self-signed certificate"
 
 
-async def test_a_containerd_that_is_not_there(tmp_path: Path) -> None:
+async def test_a_missing_containerd_socket_has_a_plain_message(tmp_path: Path) -> None:
     async with open_runtime(tmp_path / "none.sock") as runtime:
         with pytest.raises(UnavailableError) as raised:
             await runtime.version()

@@ -1,4 +1,4 @@
-"""The grammar of names, digests and ranges: what the specification refuses never gets in."""
+"""Parsing names, digests and ranges. Everything that the specification forbids is refused."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_digest_that_the_grammar_refuses_is_refused(text: str) -> None:
         Digest.parse(text)
 
 
-def test_a_digest_knows_its_bytes() -> None:
+def test_a_digest_matches_only_its_own_bytes() -> None:
     digest = Digest.of(b"hello")
     assert Digest.parse(str(digest)) == digest
     assert digest.matches(b"hello")
@@ -94,7 +94,7 @@ def test_a_registry_is_read(name: str) -> None:
     assert parse_registry(name) == name
 
 
-def test_registries_differ_not_by_case() -> None:
+def test_a_registry_name_is_case_insensitive() -> None:
     assert parse_registry("Docker.IO") == "docker.io"
 
 
@@ -166,7 +166,7 @@ def test_a_range_that_a_server_may_ignore_is_ignored(header: str | None) -> None
 
 
 @given(st.integers(0, 10**6), st.one_of(st.none(), st.integers(0, 10**6)), st.integers(0, 10**6))
-def test_a_range_written_is_the_range_read(first: int, last: int | None, size: int) -> None:
+def test_a_range_round_trips_through_its_header(first: int, last: int | None, size: int) -> None:
     byte_range = ByteRange(first, None if last is None else first + last)
     assert ByteRange.parse(str(byte_range)) == byte_range
     assert all(0 <= position < size for position in byte_range.resolve(size)[:3])
@@ -189,7 +189,7 @@ def test_the_media_type_of_a_manifest_is_read_back() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"[]", b"{}", b"\xff", b'{"architecture": "amd64", "config": {}}', b"[" * 100_000]
 )
-def test_what_is_no_manifest_has_no_media_type(data: bytes) -> None:
+def test_bytes_that_are_not_a_manifest_have_no_media_type(data: bytes) -> None:
     assert manifest_media_type(data) is None
 
 
@@ -209,7 +209,7 @@ def test_what_is_no_manifest_has_no_media_type(data: bytes) -> None:
         (f"a@sha256:{HEX}", "docker.io/library/a", f"sha256:{HEX}"),
     ],
 )
-def test_an_images_name_is_read_as_people_write_it(text: str, repository: str, reference: str) -> None:
+def test_a_short_image_name_is_expanded_as_docker_does(text: str, repository: str, reference: str) -> None:
     parsed, meant = parse_image_name(text)
     assert (str(parsed), str(meant)) == (repository, reference)
 
@@ -217,6 +217,6 @@ def test_an_images_name_is_read_as_people_write_it(text: str, repository: str, r
 @pytest.mark.parametrize(
     "text", ["", "UPPER", "a:", "a@", "a@sha256:x", "http://registry.test/a", "a b", "../a", "a:v\n"]
 )
-def test_what_is_no_images_name_is_refused(text: str) -> None:
+def test_an_invalid_image_name_is_refused(text: str) -> None:
     with pytest.raises(InvalidReferenceError):
         parse_image_name(text)

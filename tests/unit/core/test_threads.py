@@ -1,4 +1,4 @@
-"""Blocking work is done and awaited, or never begun."""
+"""Blocking work either runs in a thread and is awaited, or never starts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mirror.core.threads import NoThreadError, in_thread, in_thread_or_here, sta
 
 
 class Exhausted(ThreadPoolExecutor):
-    """Cannot start another thread: as Python has it, the work is in the queue by then, and is done later."""
+    """A pool that cannot start another thread. As in CPython, it raises after the work is already queued."""
 
     exhausted = False
 
@@ -32,13 +32,13 @@ async def pool() -> Exhausted:
     return pool
 
 
-async def test_what_a_thread_returns_or_raises_comes_back(pool: Exhausted) -> None:
+async def test_the_result_or_exception_of_the_work_reaches_the_caller(pool: Exhausted) -> None:
     assert await in_thread(divmod, 7, 2) == (3, 1)
     with pytest.raises(ZeroDivisionError):
         await in_thread(divmod, 7, 0)
 
 
-async def test_work_whose_caller_was_told_that_there_is_no_thread_is_never_begun(pool: Exhausted) -> None:
+async def test_work_never_starts_after_its_caller_got_no_thread_error(pool: Exhausted) -> None:
     busy = threading.Event()
     done: list[int] = []
     working = asyncio.create_task(in_thread(busy.wait))

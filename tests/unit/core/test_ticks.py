@@ -1,4 +1,4 @@
-"""Whatever looks at something now and then wakes with the others."""
+"""Periodic tasks wake up at the same moments."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mirror.core.ticks import to_tick
 
 
 @pytest.mark.parametrize("late_s", [-0.001, 0.0, 0.003, 0.2])
-def test_who_wakes_a_little_early_or_late_sleeps_until_the_next_tick(
+def test_a_task_that_wakes_slightly_early_or_late_sleeps_until_the_next_tick(
     late_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 1000 + late_s

@@ -1,4 +1,4 @@
-"""A store's inventory of an image says what is really there, whatever the manifests list."""
+"""A store's inventory of an image reports what is really present, whatever the manifests list."""
 
 from __future__ import annotations
 

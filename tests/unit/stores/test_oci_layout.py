@@ -1,4 +1,4 @@
-"""The image layout store: what it keeps, what it lets go, and what it says of both."""
+"""The image layout store: what it keeps, what it evicts, and the events that it reports."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from mirror.stores import StoreEvent
 
 REPOSITORY = Repository.parse("registry.example:5000", "team/app")
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 MEBIBYTE = 1024 * 1024
 
 
@@ -64,7 +64,7 @@ def unfinished(root: Path) -> list[Path]:
 
 
 async def keep(store: OciLayout, data: bytes, digest: Digest | None = None) -> bool:
-    """Put an object through the store in two pieces; whether it was kept."""
+    """Write an object to the store in two chunks. Returns whether it was kept."""
     ingest = await store.ingest(asked(digest or Digest.of(data)), len(data))
     assert ingest is not None
     if not await ingest.write([data[:3], data[3:]]):
@@ -78,7 +78,7 @@ async def read(store: OciLayout, request: Request) -> bytes:
 
 
 async def known(store: OciLayout) -> set[Digest]:
-    """The listing that a watcher is given first."""
+    """Return the digests in the first batch of `watch`."""
     events = store.watch()
     listing = await anext(events)
     await events.aclose()
@@ -86,7 +86,7 @@ async def known(store: OciLayout) -> set[Digest]:
 
 
 class Watcher:
-    """Somebody who follows a store and holds each event against what was told before."""
+    """Applies a store's events, and checks that each is consistent with the earlier ones."""
 
     def __init__(self) -> None:
         self.digests: set[Digest] = set()
@@ -108,12 +108,12 @@ class Watcher:
                     del self.tags[repository, tag]
         self.changed.set()
 
-    def meanings(self) -> set[str]:
+    def tagged_digests(self) -> set[str]:
         return {str(digest) for digest in self.tags.values()}
 
     async def sees(self, digests: set[Digest], tags: set[Digest] | None = None) -> None:
-        """Wait until exactly these digests, and tags that mean exactly those, are known."""
-        async with asyncio.timeout(PATIENCE_S):
+        """Wait until the store has reported exactly these digests, and tags that point to exactly those in `tags`."""
+        async with asyncio.timeout(TIMEOUT_S):
             while self.digests != digests or (tags is not None and set(self.tags.values()) != tags):
                 self.changed.clear()
                 await self.changed.wait()
@@ -147,10 +147,10 @@ def files_limited_to(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-# Keeping and giving
+# Storing and serving
 
 
-async def test_what_was_kept_is_given_by_digest(tmp_path: Path) -> None:
+async def test_a_stored_object_is_served_by_digest(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     assert await keep(store, b"a layer")
     digest = Digest.of(b"a layer")
@@ -180,11 +180,11 @@ async def test_sha512_is_kept_like_sha256(tmp_path: Path) -> None:
     assert await read(store, asked(digest)) == b"a layer"
 
 
-async def test_a_store_of_no_bytes_keeps_nothing(tmp_path: Path) -> None:
+async def test_a_store_with_a_limit_of_zero_keeps_nothing(tmp_path: Path) -> None:
     assert await OciLayout(tmp_path, 0).ingest(asked(Digest.of(b"a layer")), 7) is None
 
 
-async def test_an_object_without_bytes_is_kept(tmp_path: Path) -> None:
+async def test_an_empty_object_is_kept(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     assert await keep(store, b"")
     assert await read(store, asked(Digest.of(b""))) == b""
@@ -193,7 +193,7 @@ async def test_an_object_without_bytes_is_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("header", "expected"), [("bytes=2-", b"layer"), ("bytes=0-0", b"a"), ("bytes=-2", b"er"), ("bytes=9-", b"")]
 )
-async def test_a_range_gives_just_these_bytes(tmp_path: Path, header: str, expected: bytes) -> None:
+async def test_a_range_request_returns_exactly_its_bytes(tmp_path: Path, header: str, expected: bytes) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, b"a layer")
     request = asked(Digest.of(b"a layer"), part=ByteRange.parse(header))
@@ -208,7 +208,7 @@ async def test_a_manifest_gets_its_media_type_from_its_bytes(tmp_path: Path) -> 
     assert (await store.open(request)).descriptor.media_type == OCI_MANIFEST
 
 
-async def test_a_blob_is_not_given_as_a_manifest(tmp_path: Path) -> None:
+async def test_a_blob_is_not_served_as_a_manifest(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, b"a layer")
     request = asked(Digest.of(b"a layer"), Kind.MANIFEST)
@@ -219,7 +219,7 @@ async def test_a_blob_is_not_given_as_a_manifest(tmp_path: Path) -> None:
     assert await read(store, asked(request.digest)) == b"a layer"
 
 
-async def test_what_is_not_there_is_not_found(tmp_path: Path) -> None:
+async def test_a_missing_digest_or_tag_is_not_found(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     for request in (asked(Digest.of(b"x")), asked(Tag.parse("v1"), Kind.MANIFEST)):
         with pytest.raises(NotFoundError):
@@ -273,7 +273,7 @@ async def test_nobody_else_can_read_it_also_when_an_earlier_release_made_it(tmp_
     assert await read(store, asked(Tag("v1"), Kind.MANIFEST)) == manifest()
 
 
-async def test_a_directory_that_all_users_share_stays_open_when_a_store_is_made_in_it(tmp_path: Path) -> None:
+async def test_a_shared_sticky_directory_keeps_its_permissions(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
     OciLayout(tmp_path, 1000)
     assert tmp_path.stat().st_mode & 0o7777 == 0o1777
@@ -366,7 +366,7 @@ async def test_a_commit_whose_caller_is_cancelled_is_finished(tmp_path: Path) ->
     store.check()
 
 
-async def test_what_a_crash_left_behind_is_removed_at_the_start(tmp_path: Path) -> None:
+async def test_partial_files_from_a_crash_are_removed_at_startup(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 2 * MEBIBYTE)
     ingest = await store.ingest(asked(Digest.of(b"abc")), 3)
     assert ingest is not None
@@ -377,7 +377,7 @@ async def test_what_a_crash_left_behind_is_removed_at_the_start(tmp_path: Path) 
     await ingest.abort()
 
 
-async def test_an_early_hang_up_costs_no_file_descriptor(tmp_path: Path) -> None:
+async def test_a_cancelled_open_leaks_no_file_descriptor(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, b"abc")
     before = len(list(Path("/proc/self/fd").iterdir()))
@@ -386,15 +386,15 @@ async def test_an_early_hang_up_costs_no_file_descriptor(tmp_path: Path) -> None
         await asyncio.sleep(0)
         opening.cancel()
         await asyncio.wait([opening])
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while len(list(Path("/proc/self/fd").iterdir())) > before:
             await asyncio.sleep(0.01)
 
 
-# Making room
+# Eviction
 
 
-async def test_the_least_recently_used_blob_goes_first(tmp_path: Path) -> None:
+async def test_the_least_recently_used_blob_is_evicted_first(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 10)
     for data in (b"aaaa", b"bbbb"):
         await keep(store, data)
@@ -428,7 +428,7 @@ async def test_an_object_larger_than_the_limit_is_never_kept(tmp_path: Path) -> 
     assert unfinished(tmp_path) == []
 
 
-async def test_a_smaller_limit_holds_from_the_start(tmp_path: Path) -> None:
+async def test_a_lowered_limit_is_enforced_at_startup(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 100)
     for data in (b"aaaa", b"bbbb", b"12345678"):
         await keep(store, data)
@@ -438,7 +438,7 @@ async def test_a_smaller_limit_holds_from_the_start(tmp_path: Path) -> None:
     assert blobs_on_disk(tmp_path) == {Digest.of(b"bbbb")}
 
 
-async def test_an_open_blob_is_read_to_its_end_after_it_went(tmp_path: Path) -> None:
+async def test_an_open_blob_stays_readable_after_its_eviction(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 10)
     await keep(store, b"aaaaaaaa")
     content = await store.open(asked(Digest.of(b"aaaaaaaa")))
@@ -447,7 +447,7 @@ async def test_an_open_blob_is_read_to_its_end_after_it_went(tmp_path: Path) -> 
     assert await read_all(content.body, 100) == b"aaaaaaaa"
 
 
-async def test_a_tag_goes_with_its_manifest(tmp_path: Path) -> None:
+async def test_a_tag_is_removed_with_its_manifest(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, len(manifest()))
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
@@ -464,7 +464,7 @@ async def test_a_tag_goes_with_its_manifest(tmp_path: Path) -> None:
 # Tags
 
 
-async def test_a_remembered_tag_is_the_whole_name_in_the_index(tmp_path: Path) -> None:
+async def test_a_remembered_tag_is_written_to_the_index_under_its_full_name(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
@@ -484,7 +484,7 @@ async def test_a_tag_may_be_remembered_before_its_manifest_comes(tmp_path: Path)
     assert await read(store, tagged) == manifest()
 
 
-async def test_a_moved_tag_means_the_new_manifest(tmp_path: Path) -> None:
+async def test_a_moved_tag_resolves_to_the_new_manifest(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     for text in ("old", "new"):
@@ -494,7 +494,7 @@ async def test_a_moved_tag_means_the_new_manifest(tmp_path: Path) -> None:
     assert len(tags_on_disk(tmp_path)) == 1
 
 
-async def test_a_tag_that_means_the_same_is_written_again_only_after_a_while(
+async def test_an_unchanged_tag_is_rewritten_only_after_the_refresh_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = int(time.time())
@@ -517,7 +517,7 @@ async def test_tags_whose_manifests_never_come_are_bounded(tmp_path: Path) -> No
     store.check()
 
 
-# Layouts and programs of others
+# Layouts that other programs write
 
 
 async def test_an_image_that_another_program_built_is_served(tmp_path: Path) -> None:
@@ -548,7 +548,7 @@ async def test_an_image_that_another_program_built_is_served(tmp_path: Path) -> 
         ([], False),
     ],
 )
-async def test_names_of_other_programs_count_when_they_are_whole(
+async def test_names_from_other_programs_are_served_only_if_they_are_full_names(
     tmp_path: Path, annotations: object, found: bool
 ) -> None:
     digest = Digest.of(manifest())
@@ -567,7 +567,7 @@ async def test_names_of_other_programs_count_when_they_are_whole(
             await store.resolve(tagged)
 
 
-async def test_what_others_wrote_into_the_index_stays_when_a_tag_is_added(tmp_path: Path) -> None:
+async def test_adding_a_tag_preserves_the_index_fields_of_other_programs(tmp_path: Path) -> None:
     theirs = {"mediaType": OCI_MANIFEST, "digest": "sha256:" + "0" * 64, "size": 1, "platform": {"os": "linux"}}
     index = {"schemaVersion": 2, "annotations": {"by": "hand"}, "manifests": [theirs]}
     (tmp_path / "index.json").write_text(json.dumps(index))
@@ -580,7 +580,7 @@ async def test_what_others_wrote_into_the_index_stays_when_a_tag_is_added(tmp_pa
     assert len(written["manifests"]) == 2
 
 
-async def test_a_layout_that_was_saved_with_a_byte_order_mark_is_one(tmp_path: Path) -> None:
+async def test_a_layout_with_byte_order_marks_is_accepted(tmp_path: Path) -> None:
     for name, text in (("oci-layout", '{"imageLayoutVersion": "1.0.0"}'), ("index.json", '{"manifests": []}')):
         (tmp_path / name).write_text(text, encoding="utf-8-sig")
     OciLayout(tmp_path, 10**9)
@@ -605,11 +605,11 @@ def test_a_layout_of_another_version_is_refused(tmp_path: Path, marker: bytes) -
     assert (tmp_path / "oci-layout").read_bytes() == marker
 
 
-async def test_a_full_disk_keeps_nobody_from_reading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_disk_does_not_prevent_reading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
-    (tmp_path / "oci-layout").write_bytes(b"")  # what a full disk leaves of it
+    (tmp_path / "oci-layout").write_bytes(b"")  # the result of writing it to a full disk
     (tmp_path / "blobs" / "sha256" / ("c" * 64)).write_bytes(bytes(2000))  # too large: the index would be written
 
     def full(*_: object) -> int:
@@ -642,7 +642,7 @@ async def test_foreign_files_among_the_blobs_are_ignored_with_a_warning(
     assert (directory / "README").read_text() == "mine"
 
 
-async def test_bytes_that_a_power_cut_may_have_spoilt_are_hashed_at_the_start(
+async def test_files_that_a_power_failure_may_have_damaged_are_hashed_at_startup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = OciLayout(tmp_path, 1000)
@@ -658,7 +658,7 @@ async def test_bytes_that_a_power_cut_may_have_spoilt_are_hashed_at_the_start(
     assert f"{spoilt} does not match its digest" in caplog.text
 
 
-async def test_a_file_that_went_unseen_is_found_missing_when_it_is_asked_for(tmp_path: Path) -> None:
+async def test_a_file_deleted_behind_the_stores_back_is_detected_when_requested(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
@@ -687,7 +687,7 @@ async def test_the_first_batch_is_the_whole_listing(tmp_path: Path) -> None:
     await events.aclose()
 
 
-async def test_a_directory_that_is_read_later_is_told_whole_with_what_came_meanwhile(
+async def test_a_deferred_listing_is_complete_and_includes_objects_added_before_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.stores.oci_layout.STEP_BLOBS", 2)
@@ -698,29 +698,29 @@ async def test_a_directory_that_is_read_later_is_told_whole_with_what_came_meanw
         os.utime(path_of(tmp_path, Digest.of(data)), (at, at))
     await keep(before, manifest())
     await before.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
-    room = 300 + len(manifest()) + 100
-    store = OciLayout(tmp_path, room, later=True)
+    limit = 300 + len(manifest()) + 100
+    store = OciLayout(tmp_path, limit, later=True)
     with pytest.raises(NotFoundError):
         await store.open(asked(Digest.of(old[-1])))
     assert await keep(store, b"x" * 100)
     async with aclosing(store.watch()) as events:
-        told = await anext(events)
+        batch = await anext(events)
         left = [*old[-3:], manifest(), b"x" * 100]
-        assert {event.digest for event in told if isinstance(event, ContentAdded)} == set(map(Digest.of, left))
-        assert [event.tag for event in told if isinstance(event, TagSet)] == [Tag("v1")]
+        assert {event.digest for event in batch if isinstance(event, ContentAdded)} == set(map(Digest.of, left))
+        assert [event.tag for event in batch if isinstance(event, TagSet)] == [Tag("v1")]
         store.check()
         assert blobs_on_disk(tmp_path) == set(map(Digest.of, left)), "the least recently used went"
         assert await keep(store, b"y" * 100)
         assert Digest.of(old[-3]) not in blobs_on_disk(tmp_path), "and goes on to go first"
 
 
-async def test_an_empty_store_says_so_at_once(tmp_path: Path) -> None:
+async def test_an_empty_store_yields_an_empty_first_batch(tmp_path: Path) -> None:
     events = OciLayout(tmp_path, 1000).watch()
     assert await anext(events) == []
     await events.aclose()
 
 
-async def test_what_another_program_copies_in_and_removes_is_seen(tmp_path: Path) -> None:
+async def test_blobs_that_another_program_adds_and_removes_are_reported(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1 << 20)
     async with watching(store) as watcher:
         await watcher.sees(set())
@@ -733,7 +733,9 @@ async def test_what_another_program_copies_in_and_removes_is_seen(tmp_path: Path
     assert len(watcher.digests) == 2
 
 
-async def test_corrupt_bytes_that_are_copied_in_are_not_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_corrupt_blob_from_another_program_is_not_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     store = OciLayout(tmp_path, 1000)
     async with watching(store) as watcher:
         await watcher.sees(set())
@@ -752,7 +754,7 @@ async def test_changes_between_the_start_and_the_watch_are_found(tmp_path: Path)
         await watcher.sees({Digest.of(b"comes")})
 
 
-async def test_without_inotify_the_directory_is_listed_again_and_again(
+async def test_without_inotify_the_directory_is_listed_periodically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse() -> None:
@@ -767,7 +769,7 @@ async def test_without_inotify_the_directory_is_listed_again_and_again(
         await watcher.sees({Digest.of(b"comes")})
 
 
-async def test_a_broken_index_of_another_program_changes_nothing_that_is_known(
+async def test_a_broken_index_from_another_program_leaves_the_known_tags_unchanged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = OciLayout(tmp_path, 1000)
@@ -782,7 +784,7 @@ async def test_a_broken_index_of_another_program_changes_nothing_that_is_known(
     assert "is not read" in caplog.text
 
 
-# What holds after every operation
+# Invariants after every operation
 
 OBJECTS = [manifest(str(number)) + b" " * (17 * number) for number in range(8)]
 LIMIT = 4 * len(OBJECTS[0])
@@ -819,7 +821,7 @@ async def perform(store: OciLayout, root: Path, operation: str, number: int) -> 
 
 @given(operations)
 @settings(max_examples=40, deadline=None)
-def test_the_limit_holds_and_what_is_watched_is_what_is_on_the_disk(steps: list[tuple[str, int]]) -> None:
+def test_the_limit_holds_and_the_reported_content_matches_the_disk(steps: list[tuple[str, int]]) -> None:
     logging.disable(logging.WARNING)
 
     async def run(root: Path) -> None:
@@ -848,14 +850,14 @@ def test_the_limit_holds_and_what_is_watched_is_what_is_on_the_disk(steps: list[
 
 
 async def settled(store: OciLayout, watcher: Watcher, root: Path) -> None:
-    """Wait until what the watcher was told is what is on the disk."""
-    async with asyncio.timeout(PATIENCE_S):
-        while watcher.digests != blobs_on_disk(root) or watcher.meanings() != set(tags_on_disk(root).values()):
+    """Wait until the reported state matches the disk."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while watcher.digests != blobs_on_disk(root) or watcher.tagged_digests() != set(tags_on_disk(root).values()):
             await asyncio.sleep(0.001)
     store.check()
 
 
-# Files that are not whole
+# Damaged files
 
 
 def cut_off(file: Path) -> None:
@@ -867,14 +869,14 @@ def emptied(file: Path) -> None:
 
 
 def unreadable(file: Path) -> None:
-    """A link is refused as a bad disk is: root may read all else."""
+    """Simulate a bad disk with a symbolic link, which the store refuses. Permissions would not stop root."""
     file.unlink()
     file.symlink_to("/dev/null")
 
 
 @pytest.mark.parametrize("spoil", [cut_off, emptied, unreadable])
 @pytest.mark.parametrize("kind", Kind)
-async def test_a_file_that_is_not_whole_is_withdrawn_and_told_again_when_it_was_kept_anew(
+async def test_a_damaged_file_is_withdrawn_and_reported_again_once_it_is_stored_again(
     tmp_path: Path, spoil: Callable[[Path], None], kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     data = manifest() if kind is Kind.MANIFEST else b"a layer"
@@ -895,13 +897,13 @@ async def test_a_file_that_is_not_whole_is_withdrawn_and_told_again_when_it_was_
     store.check()
 
 
-async def test_a_file_that_was_cut_off_while_nobody_looked_is_not_known_after_a_restart(tmp_path: Path) -> None:
+async def test_a_file_truncated_while_the_store_was_stopped_is_ignored_after_a_restart(tmp_path: Path) -> None:
     await keep(OciLayout(tmp_path, 10**6), b"a layer")
     cut_off(path_of(tmp_path, Digest.of(b"a layer")))
     assert await known(OciLayout(tmp_path, 10**6)) == set()
 
 
-async def test_a_lack_of_descriptors_is_not_held_against_a_file(
+async def test_a_lack_of_descriptors_does_not_mark_a_file_as_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = OciLayout(tmp_path, 10**6)

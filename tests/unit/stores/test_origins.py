@@ -1,4 +1,4 @@
-"""Whose an object is stays noted beside its bytes, within what fits there."""
+"""Recording the origins of an object in an extended attribute of limited size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def file(tmp_path: Path) -> Path:
     return file
 
 
-def test_what_was_noted_is_read(file: Path) -> None:
+def test_recorded_origins_are_read_back(file: Path) -> None:
     assert read_origins(file) == frozenset()
     note_origins(file, [ONE, TWO])
     assert read_origins(file) == {ONE, TWO}
@@ -30,18 +30,18 @@ def test_what_was_noted_is_read(file: Path) -> None:
     assert read_origins(file) == {TWO}
 
 
-def test_more_than_fits_is_left_out(file: Path) -> None:
+def test_origins_beyond_the_size_limit_are_omitted(file: Path) -> None:
     many = {Repository("docker.io", f"library/{number:050}") for number in range(100)}
     note_origins(file, many)
     assert read_origins(file) < many
     assert 0 < len(os.getxattr(file, ATTRIBUTE)) <= ORIGINS_BYTES_MAX
 
 
-def test_what_others_wrote_there_is_no_origin(file: Path) -> None:
+def test_invalid_lines_in_the_attribute_are_skipped(file: Path) -> None:
     os.setxattr(file, ATTRIBUTE, b"\xff\xfe\nnonsense\ndocker.io/library/nginx\n")
     assert read_origins(file) == {ONE}
 
 
-def test_a_file_that_is_not_there_is_nobodys(tmp_path: Path) -> None:
+def test_a_missing_file_has_no_origins(tmp_path: Path) -> None:
     note_origins(tmp_path / "nowhere", [ONE])
     assert read_origins(tmp_path / "nowhere") == frozenset()

@@ -48,12 +48,12 @@ def test_a_manifest_with_this_subject_is_found_with_its_bytes(tmp_path: Path, al
         artifact({"digest": str(SUBJECT)}, annotations={"is": "x" * REFERRING_BYTES_MAX}),
     ],
 )
-def test_what_names_it_otherwise_or_is_too_large_is_not_found(tmp_path: Path, data: bytes) -> None:
+def test_a_file_that_only_mentions_the_digest_or_is_too_large_is_not_found(tmp_path: Path, data: bytes) -> None:
     put(tmp_path, data)
     assert find_referring(tmp_path / "blobs", SUBJECT) == {}
 
 
-def test_files_that_are_no_objects_or_have_other_bytes_are_passed_over(tmp_path: Path) -> None:
+def test_misnamed_corrupt_and_linked_files_are_skipped(tmp_path: Path) -> None:
     data = artifact({"digest": str(SUBJECT)})
     put(tmp_path, data, Digest.of(b"spoiled"))
     (tmp_path / "blobs/sha256/notes").write_bytes(data)
@@ -62,7 +62,7 @@ def test_files_that_are_no_objects_or_have_other_bytes_are_passed_over(tmp_path:
     assert find_referring(tmp_path / "nowhere", SUBJECT) == {}
 
 
-def test_what_is_found_has_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_results_and_the_files_read_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = sorted(put(tmp_path, artifact({"digest": str(SUBJECT)}, number=number)) for number in range(5))
     monkeypatch.setattr(referring, "REFERRING_MAX", 3)
     assert list(find_referring(tmp_path / "blobs", SUBJECT)) == digests[:3]
@@ -70,7 +70,7 @@ def test_what_is_found_has_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert len(find_referring(tmp_path / "blobs", SUBJECT)) == 2
 
 
-async def test_each_store_looks_among_its_objects(tmp_path: Path) -> None:
+async def test_both_stores_search_their_own_objects(tmp_path: Path) -> None:
     data = artifact({"digest": str(SUBJECT)})
     digest = put(tmp_path, data)
     assert await OciLayout(tmp_path, 10**6).referring(SUBJECT) == {digest: data}

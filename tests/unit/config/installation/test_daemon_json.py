@@ -1,4 +1,4 @@
-"""daemon.json is merged, and restored byte for byte unless somebody has edited it since."""
+"""The mirror is merged into daemon.json, which is later restored byte for byte unless it was edited."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_the_file_is_restored_byte_for_byte(tmp_path: Path, text: str | None, re
     assert not added_mirror(Record(path))
 
 
-def test_later_edits_stay(tmp_path: Path) -> None:
+def test_removing_the_mirror_keeps_later_edits(tmp_path: Path) -> None:
     file, record = tmp_path / "daemon.json", Record(tmp_path / "record")
     add_mirror(record, file, MIRROR)
     file.write_text(json.dumps({KEY: [f"{MIRROR}/"], "debug": True}))
@@ -51,7 +51,7 @@ def test_a_mirror_that_the_operator_listed_stays(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ['{"debug": true,}', "[]", '{"registry-mirrors": "https://a.test"}'])
-def test_a_broken_file_is_left_alone(tmp_path: Path, text: str) -> None:
+def test_a_broken_file_is_not_changed(tmp_path: Path, text: str) -> None:
     file = tmp_path / "daemon.json"
     file.write_text(text)
     assert add_mirror(Record(tmp_path / "record"), file, MIRROR).failed

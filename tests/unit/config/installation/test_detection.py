@@ -1,4 +1,4 @@
-"""What `install` detected, it detects again. What the operator set stays."""
+"""`install` detects its settings again on every run, and keeps those that the operator set."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def install(text: str, machine: Machine, record: Record, *flags: str) -> str:
     return text
 
 
-def test_the_store_follows_dockers(record: Record) -> None:
+def test_the_detected_store_follows_dockers_image_store(record: Record) -> None:
     text = install("", CLASSIC, record)
     assert settings_in(text) == {
         "docker_socket": "/run/docker.sock",
@@ -41,7 +41,7 @@ def test_the_store_follows_dockers(record: Record) -> None:
     assert install(text, MODERN, record) == text
 
 
-def test_what_the_operator_edited_or_gave_as_a_flag_stays(record: Record) -> None:
+def test_settings_that_the_operator_edited_or_passed_as_flags_are_kept(record: Record) -> None:
     text = install("", MODERN, record).replace('"k8s.io", ', "")
     text = install(text, MODERN, record, "store")
     found = settings_in(install(text, CLASSIC, record))
@@ -53,7 +53,7 @@ def test_docker_hub_gets_a_port_that_is_free(record: Record) -> None:
     assert settings_in(text)["registry_ports"] == ["quay.io=29996", "docker.io=29997"]
 
 
-def test_what_version_0_1_detected_is_detected_again(record: Record, tmp_path: Path) -> None:
+def test_settings_that_version_0_1_detected_are_detected_again(record: Record, tmp_path: Path) -> None:
     text = 'address = "192.0.2.7"\nsecret_file = "/s"\nstore = "containerd"\n'
     record.write(tmp_path / "skvaller.toml", text)
     found = settings_in(install(text, CLASSIC, record))

@@ -1,4 +1,4 @@
-"""What is found out about a machine before an agent is installed on it."""
+"""Inspecting a machine before an agent is installed on it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_a_program_that_the_service_cannot_see_is_refused(tmp_path: Path, monkey
 
 
 def test_a_program_that_others_can_change_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would run as root."""
+    """The service would run it as root."""
     program = tmp_path / "skvaller"
     program.touch(mode=0o777)
     program.chmod(0o777)

@@ -17,12 +17,12 @@ authorize = "upstream"
 """
 
 
-def test_a_setting_that_is_there_is_changed_and_a_new_one_stands_before_the_tables() -> None:
+def test_an_existing_setting_is_changed_and_a_new_one_is_added_before_the_tables() -> None:
     text = with_settings(EDITED, {"zone": "b", "upload_slots": 3})
     assert text == EDITED.replace('zone = "a"  # the cellar', 'zone = "b"').replace("\n\n[", "\nupload_slots = 3\n\n[")
 
 
-def test_what_is_so_already_changes_nothing() -> None:
+def test_unchanged_values_leave_the_text_unchanged() -> None:
     assert with_settings(EDITED, {"zone": "a", "seeds": ["10.0.0.1:29993"]}) == EDITED
 
 
@@ -34,7 +34,7 @@ def test_what_is_so_already_changes_nothing() -> None:
         ('"zone" = "a"\n', {"zone": "b"}),
     ],
 )
-def test_what_is_not_on_a_line_of_its_own_is_left_to_the_operator(text: str, changes: dict[str, object]) -> None:
+def test_a_setting_that_is_not_a_single_plain_line_cannot_be_changed(text: str, changes: dict[str, object]) -> None:
     with pytest.raises(FileTextError):
         with_settings(text, changes)
 
@@ -50,5 +50,5 @@ def test_what_is_not_on_a_line_of_its_own_is_left_to_the_operator(text: str, cha
         (20.0, "5", "5"),
     ],
 )
-def test_a_value_has_the_kind_of_its_default(default: object, text: str, value: object) -> None:
+def test_a_value_gets_the_type_of_its_default(default: object, text: str, value: object) -> None:
     assert toml_value(default, text) == value

@@ -1,4 +1,4 @@
-"""A pull that would take the last file descriptors is left to the registry at once."""
+"""A pull that would use the last file descriptors is refused at once, so that the runtime uses the registry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def used() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def test_as_many_answers_begin_as_there_are_descriptors_for_beside_the_reserve(
+def test_responses_are_admitted_until_only_the_reserve_is_left(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     descriptors = Descriptors()
@@ -46,7 +46,7 @@ def test_as_many_answers_begin_as_there_are_descriptors_for_beside_the_reserve(
             pass
 
 
-def test_answers_that_ended_count_no_more() -> None:
+def test_finished_responses_release_their_share() -> None:
     descriptors = Descriptors()
     with limited_to(used() + 100 + RESERVED):
         for _ in range(1000):
@@ -54,7 +54,7 @@ def test_answers_that_ended_count_no_more() -> None:
                 pass
 
 
-def test_what_others_have_open_counts() -> None:
+def test_descriptors_opened_outside_of_responses_are_counted() -> None:
     descriptors = Descriptors()
     with limited_to(used() + 4 * RESERVED), ExitStack() as files:
         for _ in range(3 * RESERVED):

@@ -1,4 +1,4 @@
-"""The agent leaves threads to the libraries that cannot do without."""
+"""The agent leaves enough threads for the libraries that need their own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server costs nothing while nobody asks, says what date it is, and ends as soon as it is told to."""
+"""A server does no work while it is idle, sends the current date, and stops promptly."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def served() -> AsyncGenerator[str]:
         await asyncio.wait_for(serving, 5)
 
 
-async def test_each_answer_has_the_date_of_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_response_has_the_current_date(monkeypatch: pytest.MonkeyPatch) -> None:
     async with served() as url, aiohttp.ClientSession() as session:
         for now in (1_000_000_000, 1_000_000_000.9, 1_000_000_001):
             monkeypatch.setattr(http_server.time, "time", lambda now=now: now)
@@ -45,7 +45,7 @@ async def test_each_answer_has_the_date_of_its_time(monkeypatch: pytest.MonkeyPa
                 assert response.headers.getall("Date") == [formatdate(int(now), usegmt=True)]
 
 
-async def test_a_server_that_nobody_asks_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_server_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) -> None:
     ticks = 0
 
     async def tick(*_: object) -> bool:

@@ -1,4 +1,4 @@
-"""A face takes requests of a bounded size, that arrive in a bounded time, on a bounded number of connections."""
+"""A listener limits the size of requests, the time that they take to arrive, and its number of connections."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ class Refusals(Counter[str]):
 
 
 async def app(scope: Scope, receive: Receive, send: Send) -> None:
-    """Says no to what is no GET, and "ok" otherwise."""
+    """Respond with 200 to a GET, and with 405 to any other method."""
     status = 200 if scope["method"] == "GET" else 405
     await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"2")]})
     await send({"type": "http.response.body", "body": b"ok"})
 
 
 @asynccontextmanager
-async def face() -> AsyncGenerator[tuple[str, Refusals]]:
+async def listener() -> AsyncGenerator[tuple[str, Refusals]]:
     refusals = Refusals()
     async with serving(app, observer=refusals) as url:
         yield url, refusals
 
 
 class Client:
-    """A connection, on which any bytes can be sent."""
+    """A raw connection that can send any bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -62,7 +62,7 @@ class Client:
             writer.close()
 
     async def status(self) -> int:
-        """The status of the next answer, whose body is read too; 0 when the connection is closed instead."""
+        """Read the next response and return its status, or 0 if the connection is closed instead."""
         try:
             head = await self.reader.readuntil(b"\r\n\r\n")
         except (asyncio.IncompleteReadError, ConnectionError):
@@ -92,8 +92,8 @@ FITTING = {
 
 
 @pytest.mark.parametrize("request_", FITTING.values(), ids=FITTING.keys())
-async def test_what_is_within_the_limits_is_answered_again_and_again(request_: bytes) -> None:
-    async with face() as (url, refusals), Client.to(url) as client:
+async def test_requests_within_the_limits_are_served_repeatedly(request_: bytes) -> None:
+    async with listener() as (url, refusals), Client.to(url) as client:
         for _ in range(3):
             client.writer.write(request_)
             assert await client.status() == 200
@@ -119,8 +119,10 @@ TOO_LARGE = {
 
 
 @pytest.mark.parametrize(("request_", "status"), TOO_LARGE.values(), ids=TOO_LARGE.keys())
-async def test_what_is_over_a_limit_or_malformed_is_told_counted_and_cut_off(request_: bytes, status: int) -> None:
-    async with face() as (url, refusals), Client.to(url) as client:
+async def test_an_oversized_or_malformed_request_is_refused_counted_and_disconnected(
+    request_: bytes, status: int
+) -> None:
+    async with listener() as (url, refusals), Client.to(url) as client:
         client.writer.write(request_)
         answer = await client.status()
         assert answer == status or (answer == 0 and len(request_) > HEAD_BYTES_MAX), "a reset may overtake the answer"
@@ -129,7 +131,7 @@ async def test_what_is_over_a_limit_or_malformed_is_told_counted_and_cut_off(req
 
 
 async def test_a_push_is_answered_and_its_body_read_up_to_a_limit() -> None:
-    async with face() as (url, refusals):
+    async with listener() as (url, refusals):
         async with Client.to(url) as client:
             client.writer.write(get(headers=["Content-Length: 100000"], method="PUT") + bytes(100_000))
             assert await client.status() == 405
@@ -149,7 +151,7 @@ async def test_a_head_in_small_pieces_is_answered_and_one_that_takes_too_long_is
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.4)
-    async with face() as (url, refusals):
+    async with listener() as (url, refusals):
         async with Client.to(url) as client:
             for byte in get():
                 client.writer.write(bytes([byte]))
@@ -159,16 +161,16 @@ async def test_a_head_in_small_pieces_is_answered_and_one_that_takes_too_long_is
             async with Client.to(url) as client:
                 client.writer.write(lead)
                 async with asyncio.timeout(20):
-                    # Something now and then, as a slow loris does. A transport that is closed takes nothing more.
+                    # Trickle bytes like a slowloris client, until the connection is closed.
                     while not (client.reader.at_eof() or client.writer.transport.is_closing()):
                         client.writer.write(drops)
                         await asyncio.sleep(0.05)
     assert refusals == {"slow": 2}
 
 
-async def test_a_connection_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_that_sends_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.2)
-    async with face() as (url, refusals), Client.to(url) as client:
+    async with listener() as (url, refusals), Client.to(url) as client:
         assert await client.closed()
     assert refusals == {"slow": 1}
 
@@ -176,7 +178,7 @@ async def test_a_connection_that_says_nothing_is_closed(monkeypatch: pytest.Monk
 async def test_a_connection_that_is_idle_after_an_answer_is_closed_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "REQUEST_S_MAX", 0.1)
     monkeypatch.setattr(http_server, "KEEP_ALIVE_S", 1)
-    async with face() as (url, refusals), Client.to(url) as client:
+    async with listener() as (url, refusals), Client.to(url) as client:
         client.writer.write(get())
         assert await client.status() == 200
         await asyncio.sleep(0.4)
@@ -186,14 +188,14 @@ async def test_a_connection_that_is_idle_after_an_answer_is_closed_later(monkeyp
     assert not refusals
 
 
-async def test_a_full_face_closes_the_connection_that_is_idle_the_longest(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_listener_closes_the_longest_idle_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "CONNECTIONS_MAX", 2)
-    async with face() as (url, refusals):
+    async with listener() as (url, refusals):
         async with Client.to(url) as first, Client.to(url) as second:
             for client in (first, second, first):
                 client.writer.write(get())
                 assert await client.status() == 200
-                await asyncio.sleep(0.01)  # more than the clock of any event loop is coarse
+                await asyncio.sleep(0.01)  # more than the clock resolution of any event loop
             async with Client.to(url) as third:
                 third.writer.write(get())
                 assert await third.status() == 200
@@ -203,7 +205,7 @@ async def test_a_full_face_closes_the_connection_that_is_idle_the_longest(monkey
     assert refusals == {"connections": 1}
 
 
-async def test_a_face_full_of_answers_closes_the_new_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_listener_full_of_busy_connections_closes_the_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "CONNECTIONS_MAX", 1)
     going_on = asyncio.Event()
 
@@ -222,7 +224,7 @@ async def test_a_face_full_of_answers_closes_the_new_connection(monkeypatch: pyt
     assert refusals == {"connections": 1}
 
 
-async def test_a_face_whose_connections_are_all_at_work_answers_probes_and_sends_others_on(
+async def test_a_nearly_full_listener_serves_health_probes_and_refuses_other_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(request_limits, "CONNECTIONS_MAX", 32)
@@ -250,7 +252,7 @@ async def test_a_face_whose_connections_are_all_at_work_answers_probes_and_sends
 
 
 async def test_pipelined_requests_are_answered_in_order_up_to_a_limit() -> None:
-    async with face() as (url, refusals):
+    async with listener() as (url, refusals):
         async with Client.to(url) as client:
             client.writer.write(get() * PIPELINED_MAX)
             assert [await client.status() for _ in range(PIPELINED_MAX)] == [200] * PIPELINED_MAX
@@ -260,7 +262,7 @@ async def test_pipelined_requests_are_answered_in_order_up_to_a_limit() -> None:
     assert refusals == {"pipeline": 1}
 
 
-async def test_what_is_wrong_with_a_later_request_does_not_get_into_the_answer_before() -> None:
+async def test_a_malformed_later_request_does_not_corrupt_the_running_response() -> None:
     started = asyncio.Event()
 
     async def long(scope: Scope, receive: Receive, send: Send) -> None:
@@ -282,13 +284,13 @@ BODY = bytes(16_000_000)
 
 
 async def whole(_scope: Scope, _receive: Receive, send: Send) -> None:
-    """Gives the body in one message, which the connection does not take at once."""
+    """Send the body in one message, which is too large for the connection's buffers."""
     length = str(len(BODY)).encode()
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", length)]})
     await send({"type": "http.response.body", "body": BODY})
 
 
-async def test_a_client_that_does_not_take_its_answer_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_stops_reading_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "STALL_S", 0.2)
     async with serving(whole) as url, Client.to(url) as client:
         client.writer.write(get())
@@ -300,7 +302,7 @@ async def test_a_client_that_does_not_take_its_answer_is_aborted(monkeypatch: py
         assert received < len(BODY)
 
 
-async def test_a_client_that_takes_its_answer_slowly_gets_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_reads_slowly_gets_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "STALL_S", 0.4)
     async with serving(whole) as url, Client.to(url) as client:
         client.writer.write(get())
@@ -310,7 +312,7 @@ async def test_a_client_that_takes_its_answer_slowly_gets_all_of_it(monkeypatch:
             await asyncio.sleep(0.05)
 
 
-async def test_an_app_does_not_wait_without_end_for_a_client_that_takes_nothing(
+async def test_an_app_does_not_wait_forever_for_a_client_that_stops_reading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(request_limits, "STALL_S", 0.2)

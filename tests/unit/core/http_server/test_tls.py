@@ -1,4 +1,4 @@
-"""Under TLS bytes have to pass through the process: the same answers, in plain chunks."""
+"""With TLS the bytes must pass through the process, so the server sends the same responses without zero copy."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ DATA = random.Random(5).randbytes(5_000_001)
 DIGEST = Digest.of(DATA)
 
 
-def overheard(app: ASGIApp, offered: list[set[str]], sent: list[str]) -> ASGIApp:
-    """The app, and what the server offers it, and which messages it sends."""
+def recording(app: ASGIApp, offered: list[set[str]], sent: list[str]) -> ASGIApp:
+    """Wrap an app to record the extensions that the server offers, and the message types that the app sends."""
 
     async def listening(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_on(message: dict[str, object]) -> None:
@@ -41,13 +41,13 @@ def overheard(app: ASGIApp, offered: list[set[str]], sent: list[str]) -> ASGIApp
 
 
 @pytest.mark.parametrize("tls", [True, False])
-async def test_bytes_are_right_with_zero_copy_or_where_it_cannot_be(tmp_path: Path, *, tls: bool) -> None:
+async def test_responses_are_correct_and_use_zero_copy_only_without_tls(tmp_path: Path, *, tls: bool) -> None:
     blobs = tmp_path / "blobs" / "sha256"
     blobs.mkdir(parents=True)
     (blobs / DIGEST.hex).write_bytes(DATA)
     offered: list[set[str]] = []
     sent: list[str] = []
-    app = overheard(create_registry(OciLayout(tmp_path, 10**9), Metrics().face("client")), offered, sent)
+    app = recording(create_registry(OciLayout(tmp_path, 10**9), Metrics().face("client")), offered, sent)
     authority, context = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(context)
     with authority.issue_cert(HOST).private_key_and_cert_chain_pem.tempfile() as certificate:

@@ -1,4 +1,4 @@
-"""Only so many requests wait at a time, and those for the registry that holds the most go first."""
+"""The number of waiting requests is limited. Those for the registry with the most waiters are evicted first."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from mirror.core.http_server import waiting_limit as crowd_module
 from mirror.core.http_server.waiting_limit import Crowd
 
 
-async def in_crowd(seconds, waiting, crowd, registry):
+async def wait_in(seconds, waiting, crowd, registry):
     limit = asyncio.timeout(seconds)
     with crowd.wait(registry, limit):
         async with limit:
             return await waiting
 
 
-async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away(
+async def test_the_oldest_request_for_the_registry_with_the_most_waiters_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(crowd_module, "WAITING_MAX", 4)
@@ -31,7 +31,7 @@ async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away
     names = ["good", "hangs", "hangs", "hangs", "hangs", "good"]
     tasks = []
     for name in names:
-        tasks.append(asyncio.create_task(in_crowd(60, wait(), crowd, name)))
+        tasks.append(asyncio.create_task(wait_in(60, wait(), crowd, name)))
         await asyncio.sleep(0.01)
     assert [task.done() for task in tasks] == [False, True, True, False, False, False]
     for task in tasks[1:3]:
@@ -42,11 +42,11 @@ async def test_the_oldest_that_waits_for_the_registry_with_the_most_is_sent_away
     assert not crowd._waiting
 
 
-async def test_who_is_out_of_time_or_cancelled_leaves() -> None:
+async def test_a_request_that_times_out_or_is_cancelled_stops_being_counted() -> None:
     crowd = Crowd()
     with pytest.raises(TimeoutError):
-        await in_crowd(0.01, asyncio.sleep(60), crowd, "slow")
-    task = asyncio.create_task(in_crowd(60, asyncio.sleep(60), crowd, "slow"))
+        await wait_in(0.01, asyncio.sleep(60), crowd, "slow")
+    task = asyncio.create_task(wait_in(60, asyncio.sleep(60), crowd, "slow"))
     await asyncio.sleep(0.01)
     task.cancel()
     await asyncio.wait([task])
@@ -65,9 +65,9 @@ async def test_a_request_is_served_while_the_oldest_one_is_timing_out(monkeypatc
             closing.set()
             await closed.wait()
 
-    oldest = asyncio.create_task(in_crowd(0.01, hang(), crowd, "hangs"))
+    oldest = asyncio.create_task(wait_in(0.01, hang(), crowd, "hangs"))
     await closing.wait()
-    assert await in_crowd(60, asyncio.sleep(0, "answer"), crowd, "hangs") == "answer"
+    assert await wait_in(60, asyncio.sleep(0, "answer"), crowd, "hangs") == "answer"
     closed.set()
     with pytest.raises(UnavailableError):
         await oldest

@@ -79,7 +79,7 @@ def a_hung_loop_refuses_connections_then_dies() -> None:
         assert "time.sleep" in said or "main" in said, "the place where it hangs is told"
 
 
-def a_loop_that_turns_again_after_its_listeners_closed_ends_in_order() -> None:
+def a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly() -> None:
     with process(hang_s=CLOSE_AFTER_S + 4) as (child, port):
         while accepts(port):
             time.sleep(0.1)
@@ -87,7 +87,7 @@ def a_loop_that_turns_again_after_its_listeners_closed_ends_in_order() -> None:
         assert child.wait(20) == 33
 
 
-def a_loop_that_only_pauses_is_left_alone(hang_s: float = 1, patience: float = 1) -> None:
+def a_short_pause_closes_nothing(hang_s: float = 1, patience: float = 1) -> None:
     with process(hang_s, patience) as (child, port):
         time.sleep(hang_s + 2)
         assert accepts(port)
@@ -95,7 +95,7 @@ def a_loop_that_only_pauses_is_left_alone(hang_s: float = 1, patience: float = 1
 
 
 def a_loop_with_little_cpu_may_pause_for_longer() -> None:
-    a_loop_that_only_pauses_is_left_alone(CLOSE_AFTER_S + 1, patience=3)
+    a_short_pause_closes_nothing(CLOSE_AFTER_S + 1, patience=3)
 
 
 def a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
@@ -112,8 +112,8 @@ def a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
 
 CLAIMS = (
     a_hung_loop_refuses_connections_then_dies,
-    a_loop_that_turns_again_after_its_listeners_closed_ends_in_order,
-    a_loop_that_only_pauses_is_left_alone,
+    a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly,
+    a_short_pause_closes_nothing,
     a_loop_with_little_cpu_may_pause_for_longer,
     a_process_that_was_stopped_as_a_whole_did_not_hang,
 )

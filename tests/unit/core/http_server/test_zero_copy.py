@@ -1,4 +1,4 @@
-"""Bytes that a server moves without reading them, over real sockets: files by sendfile, connections by splice."""
+"""Zero-copy responses over real sockets: files by sendfile, and connections by splice."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ async def test_a_part_of_a_file_is_sent_and_the_answer_can_have_other_bytes_arou
         assert await http.answer() == HELLO + DATA[77:1077] + HELLO
 
 
-async def test_a_head_moves_nothing(app: App) -> None:
+async def test_a_head_request_sends_no_body(app: App) -> None:
     async with serving(app) as url, client(url) as http:
         for path in ("/file", "/file"):
             await http.ask(request(path, "HEAD"))
@@ -200,9 +200,9 @@ async def test_a_client_that_asks_to_close_sees_all_bytes_then_the_end(app: App)
 
 @pytest.mark.parametrize("path", ["/file", "/socket"])
 @pytest.mark.parametrize("reset", [False, True], ids=["fin", "rst"])
-async def test_clients_that_leave_leave_nothing_behind(app: App, path: str, *, reset: bool) -> None:
+async def test_clients_that_disconnect_leak_no_descriptors(app: App, path: str, *, reset: bool) -> None:
     async with serving(app) as url:
-        async with client(url) as http:  # the first connection of a loop costs it descriptors of its own
+        async with client(url) as http:  # a loop opens descriptors of its own at its first connection
             await http.ask(request("/hello"))
             await http.answer()
         before = descriptors()
@@ -227,7 +227,7 @@ async def test_a_client_that_reads_only_the_beginning_costs_little_more_than_tha
             await http.reader.readexactly(1000)
             await asyncio.sleep(0.3)
         await until(lambda: not app.running)
-    # What asyncio's reader and the kernel's buffer on this side take is not asked for, but taken.
+    # The client's own buffers, in asyncio and in the kernel, accept some bytes that it never reads.
     assert 0 < app.errors[0].sent < sendfile.UNSENT_BYTES_MAX + MEGABYTE
 
 
@@ -242,7 +242,7 @@ async def test_a_slow_client_is_not_a_stalled_one(app: App, monkeypatch: pytest.
     assert app.errors == []
 
 
-async def test_readers_that_stand_still_hold_up_nobody(app: App) -> None:
+async def test_stalled_readers_do_not_delay_other_clients(app: App) -> None:
     async with serving(app) as url:
         stalled = [client(url, 65536) for _ in range(40)]
         readers = [await each.__aenter__() for each in stalled]
@@ -255,7 +255,7 @@ async def test_readers_that_stand_still_hold_up_nobody(app: App) -> None:
             await each.__aexit__(None, None, None)
 
 
-async def test_many_at_once_get_the_right_bytes(app: App) -> None:
+async def test_many_concurrent_clients_get_the_right_bytes(app: App) -> None:
     async def get(url: str, path: str) -> None:
         async with client(url) as http:
             for _ in range(2):
@@ -321,7 +321,7 @@ async def test_a_network_error_is_blamed_on_the_file_only_while_the_client_is_co
     assert isinstance(raised.value, ClientGoneError) == (fails == "connection")
 
 
-async def test_a_source_that_breaks_off_delivers_what_it_gave_and_says_how_much(app: App) -> None:
+async def test_a_source_that_breaks_off_delivers_its_bytes_so_far_and_reports_their_number(app: App) -> None:
     app.events = feed_half
     async with serving(app) as url, client(url) as http:
         await http.ask(request("/socket"))
@@ -332,7 +332,7 @@ async def test_a_source_that_breaks_off_delivers_what_it_gave_and_says_how_much(
     assert error.sent == len(DATA) // 2
 
 
-async def test_a_source_that_falls_silent_has_broken_off(app: App) -> None:
+async def test_a_source_that_stalls_ends_the_response_early(app: App) -> None:
     app.silence_s = 0.2
     app.events = lambda end: end.sendall(b"x" * 1000)
     async with serving(app) as url, client(url) as http:
@@ -342,7 +342,7 @@ async def test_a_source_that_falls_silent_has_broken_off(app: App) -> None:
     assert app.errors[0].sent == 1000
 
 
-async def test_a_client_that_pauses_is_not_the_sources_silence(app: App) -> None:
+async def test_a_client_pause_is_not_counted_as_a_stall_of_the_source(app: App) -> None:
     app.silence_s = 0.2
     async with serving(app) as url, client(url, 65536) as http:
         await http.ask(request("/socket"))
@@ -448,7 +448,7 @@ async def test_a_stopping_server_lets_a_running_transfer_end(app: App) -> None:
     await task
 
 
-def test_this_uvicorn_has_what_is_used_of_it() -> None:
+def test_the_installed_uvicorn_has_the_private_names_that_zero_copy_uses() -> None:
     assert zero_copy.MISMATCH == ""
 
 
@@ -471,7 +471,7 @@ async def test_a_uvicorn_that_differs_serves_without_zero_copy_and_says_so(
     assert "_start_asgi_task" in caplog.text
 
 
-async def test_a_client_that_left_before_the_answer_began_is_gone_and_no_error(
+async def test_a_client_that_left_before_the_response_raises_client_gone_and_logs_no_exception(
     app: App, caplog: pytest.LogCaptureFixture
 ) -> None:
     left, asked = asyncio.Event(), asyncio.Event()
@@ -488,7 +488,7 @@ async def test_a_client_that_left_before_the_answer_began_is_gone_and_no_error(
         async with client(url) as http:
             await http.ask(request("/hello"))
             await asked.wait()
-        await asyncio.sleep(0.1)  # the server hears that it left
+        await asyncio.sleep(0.1)  # let the server notice the disconnect
         left.set()
         await until(lambda: bool(app.errors))
     assert isinstance(app.errors[0], ClientGoneError)
