@@ -14,7 +14,7 @@ PLACES = "/etc/containerd /etc/docker /etc/skvaller /etc/systemd /usr/local/bin 
 
 
 async def files(machine: Booted) -> str:
-    """All files where the command may write, with their texts and modes."""
+    """List all files in the directories that the command may write to, with their checksums and modes."""
     kinds = "-type f -exec sha256sum {} + -exec stat --format='%a %n' {} + -o -print"
     return await machine.run(f"find {PLACES} {kinds} 2>&1 | sort")
 
@@ -27,7 +27,7 @@ async def start_containerd(machine: Booted, registry: Registry) -> None:
 
 
 async def refused(machine: Booted, command: str) -> str:
-    """What a command prints that fails."""
+    """Run a command that must fail, and return its output."""
     with pytest.raises(CommandError) as raised:
         await machine.run(command)
     return str(raised.value)

@@ -17,12 +17,12 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PATIENCE_S: Final = 90.0
+TIMEOUT_S: Final = 90.0
 
 
 @contextmanager
 def demo(directory: Path, *flags: str) -> Iterator[subprocess.Popen[str]]:
-    """A demo that keeps its files below `directory`; afterwards neither files nor processes of it may be left."""
+    """Run a demo with its files below `directory`. Asserts afterwards that it left no files or processes."""
     process = subprocess.Popen(
         [sys.executable, "-m", "mirror", "demo", *flags],
         stdout=subprocess.PIPE,
@@ -40,7 +40,7 @@ def demo(directory: Path, *flags: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def processes_that_name(directory: Path) -> list[str]:
-    """The command lines of running processes with this directory in them: the agents have."""
+    """Return the command lines of running processes that mention this directory, as the demo's agents do."""
     found = []
     for entry in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -53,7 +53,7 @@ def processes_that_name(directory: Path) -> list[str]:
 
 
 def read_until(process: subprocess.Popen[str], text: str) -> str:
-    """What the demo prints, up to the line with `text`."""
+    """Return the demo's output up to the line with `text`."""
     assert process.stdout is not None
     printed = ""
     for line in process.stdout:
@@ -63,9 +63,9 @@ def read_until(process: subprocess.Popen[str], text: str) -> str:
     raise AssertionError(f"the demo ended without {text!r}:\n{printed}")
 
 
-def test_once_ends_well_when_every_digest_and_source_is_as_promised(tmp_path: Path) -> None:
+def test_the_demo_with_once_succeeds_and_shows_the_expected_sources(tmp_path: Path) -> None:
     with demo(tmp_path, "--once") as process:
-        printed, _ = process.communicate(timeout=PATIENCE_S)
+        printed, _ = process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 0, printed
     assert printed.count("yes  ") == 7
     assert printed.count("layer 1") == 5, "once for each node, and for the loaded image"
@@ -75,31 +75,31 @@ def test_once_ends_well_when_every_digest_and_source_is_as_promised(tmp_path: Pa
     assert re.search(r"(?s)node-d pulls.*? layer 1 [^\n]* store", printed)
 
 
-def test_without_once_it_stays_up_until_ctrl_c(tmp_path: Path) -> None:
+def test_the_demo_without_once_runs_until_ctrl_c(tmp_path: Path) -> None:
     with demo(tmp_path) as process:
         printed = read_until(process, "skopeo copy")
         pages = re.findall(r"http://\S+/-/", printed)
         assert printed.index(pages[0]) < printed.index("node-a pulls")
         for page in (pages[0], pages[0].removesuffix("-/")):
-            with urllib.request.urlopen(page, timeout=PATIENCE_S) as answer:
+            with urllib.request.urlopen(page, timeout=TIMEOUT_S) as answer:
                 assert b"<title>Skvaller</title>" in answer.read()
         commands = re.findall(r"^  (\S+ -m mirror .* --agent .*)$", printed, re.MULTILINE)
         assert len(commands) == 5
         for command in commands:
-            done = subprocess.run(command.split(), check=False, capture_output=True, text=True, timeout=PATIENCE_S)
+            done = subprocess.run(command.split(), check=False, capture_output=True, text=True, timeout=TIMEOUT_S)
             assert (done.returncode, done.stderr) == (0, "")
         url = re.search(r"curl .* '(http://[^']+)'", printed)
         assert url is not None
-        with urllib.request.urlopen(url[1], timeout=PATIENCE_S) as answer:
+        with urllib.request.urlopen(url[1], timeout=TIMEOUT_S) as answer:
             assert answer.headers["Skvaller-Source"] == "store"
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE_S) == 0
+        assert process.wait(TIMEOUT_S) == 0
 
 
 @pytest.mark.parametrize("moment", ["Building", "Starting", "node-a pulls"])
-def test_a_signal_at_any_moment_ends_it_cleanly(tmp_path: Path, moment: str) -> None:
+def test_a_signal_at_any_moment_ends_the_demo_cleanly(tmp_path: Path, moment: str) -> None:
     with demo(tmp_path) as process:
         read_until(process, moment)
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(PATIENCE_S) == 128 + signal.SIGTERM
+        assert process.wait(TIMEOUT_S) == 128 + signal.SIGTERM

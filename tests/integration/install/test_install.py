@@ -1,4 +1,4 @@
-"""`skvaller install` on machines as they are installed: their own systemd, containerd and root directory."""
+"""`skvaller install` on freshly installed machines, each with its own systemd, containerd and root directory."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ pytestmark = pytest.mark.timeout(300)
 
 
 def changed_files(before: str, after: str) -> set[str]:
-    """The files whose texts differ between two lists of `files`; links are systemd's."""
+    """Return the files whose content differs between two results of `files`. Links belong to systemd and are
+    ignored.
+    """
     texts = [{line for line in each.splitlines() if len(line.split()[0]) == 64} for each in (before, after)]
     return {line.split()[1] for line in texts[0] ^ texts[1]}
 
 
-def told_files(said: str) -> set[str]:
+def planned_files(said: str) -> set[str]:
     """The files that would be changed, as a dry run lists them."""
     return {line.split(": ")[1].split()[0] for line in said.splitlines() if line.startswith("would be ")}
 
 
-async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalled(lab: Lab) -> None:
+async def test_two_machines_share_images_and_uninstall_restores_them(lab: Lab) -> None:
     registry = await lab.add_registry()
     async with AsyncExitStack() as stack:
         first, second = [await stack.enter_async_context(booted(node)) for node in await lab.add_machines(2)]
@@ -43,7 +45,7 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
         said = await first.run(f"{SKVALLER} install --restart-containerd")
         assert "A test pull went through the mirror" in said
         link, by_agent = {"/usr/local/bin/skvaller"}, {f"/var/lib/skvaller/epoch{end}" for end in ("", ".keys", ".met")}
-        assert told_files(plan) - link == changed_files(before[0], await files(first)) - by_agent
+        assert planned_files(plan) - link == changed_files(before[0], await files(first)) - by_agent
         seed = f"--seeds {first.node.address}:{ROUTER_PORT}"
         assert seed in said
         assert "copy /etc/skvaller/secret" in await refused(second, f"{SKVALLER} install {seed}")
@@ -65,7 +67,7 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
         await second.node.pull(image.name)
         assert registry.bytes_sent() - sent < MEGABYTE / 10
 
-        # What ctr and nerdctl pull is in another namespace than what Kubernetes does.
+        # ctr and nerdctl pull into a different namespace than Kubernetes.
         tool = await registry.publish("lib/tool:v1", [MEGABYTE])
         pull = f"ctr images pull --hosts-dir /etc/containerd/certs.d {tool.name}"
         await first.run(pull)
@@ -73,7 +75,7 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
         await until(partial(works, second, pull), 20)
 
         for machine in (first, second):
-            # The agent writes this file at a time of its own, which must not be between two lists of files.
+            # The agent writes this file in the background. That must not happen between two listings.
             await until(partial(works, machine, "test -e /var/lib/skvaller/epoch.met"), READY_TIMEOUT_S)
             await machine.run("systemd-analyze verify /etc/systemd/system/skvaller*.service")
             installed = await files(machine)
@@ -86,7 +88,7 @@ async def test_two_machines_share_images_and_are_as_before_when_it_is_uninstalle
         assert "run: systemctl restart skvaller.service" in await first.run(f"{SKVALLER} install")
         for machine, old in zip((first, second), before, strict=True):
             plan, installed = await machine.run("skvaller uninstall --dry-run"), await files(machine)
-            assert told_files(plan) - link == changed_files(old, installed)
+            assert planned_files(plan) - link == changed_files(old, installed)
             assert plan.count("_default/hosts.toml") == 1
             said = await machine.run("skvaller uninstall")
             assert await files(machine) == old
@@ -114,10 +116,10 @@ async def test_the_agent_has_few_rights_and_containerd_is_led_to_it_only_while_i
         assert await machine.run(f"{hosts} | grep -c 127.0.0.1:29990") != "0\n"
         await machine.run("systemctl stop skvaller")
 
-        async def led_away() -> bool:
+        async def is_unconfigured() -> bool:
             return "127.0.0.1:29990" not in await machine.run(hosts)
 
-        await until(led_away, 20)
+        await until(is_unconfigured, 20)
         await machine.node.pull((await registry.publish("lib/app:v1", [MEGABYTE])).name)
 
 
@@ -133,7 +135,7 @@ async def test_images_can_be_kept_in_a_directory_of_another_disk(lab: Lab) -> No
         assert "left: /data/some models" in await machine.run("skvaller uninstall")
 
 
-async def test_what_others_made_or_changed_stays_and_is_named(lab: Lab) -> None:
+async def test_files_that_others_created_or_edited_are_kept_and_listed(lab: Lab) -> None:
     registry = await lab.add_registry()
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:
@@ -143,7 +145,7 @@ async def test_what_others_made_or_changed_stays_and_is_named(lab: Lab) -> None:
         assert "already holds another secret" in await refused(
             machine, f"openssl rand -base64 32 | {SKVALLER} install --secret-file -"
         )
-        # It is the same secret, whatever stands around it.
+        # A comment line does not make it a different secret.
         await machine.run(f"(echo '# ours'; cat /etc/skvaller/secret) | {SKVALLER} install --dry-run --secret-file -")
         unit = machine.path("/etc/systemd/system/skvaller.service")
         unit.write_text("[Service]\nExecStart=/bin/true\n")
@@ -198,7 +200,7 @@ async def test_the_password_of_a_seeds_url_is_neither_printed_nor_readable(lab: 
         assert await machine.run(mode) == "600\n", "permissions are never added"
 
 
-async def test_without_systemd_it_prints_the_command_that_starts_the_agent(lab: Lab) -> None:
+async def test_without_systemd_install_prints_the_command_that_starts_the_agent(lab: Lab) -> None:
     registry = await lab.add_registry()
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:

@@ -1,4 +1,4 @@
-"""An agent that cannot join says why, and those that refuse it say whom."""
+"""An agent that cannot join logs why, and the agents that refuse it log its address."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def logged(agent: Agent, text: str) -> None:
         pytest.fail(f"{text!r} is not in the log:\n{agent.process.log()}", pytrace=False)
 
 
-async def test_another_secret_is_named_on_both_sides(lab: Lab) -> None:
+async def test_a_different_secret_is_logged_on_both_sides(lab: Lab) -> None:
     await lab.add_machines(2)
     first, second = agents_of(lab, secret=bytes(range(100, 150)))
     await first.start()
@@ -44,7 +44,7 @@ async def test_another_secret_is_named_on_both_sides(lab: Lab) -> None:
     assert f"warning: The agent refuses a new member: {second.node.address}" in await first.command("status")
 
 
-async def test_another_cluster_name_is_named_on_both_sides(lab: Lab) -> None:
+async def test_a_different_cluster_name_is_logged_on_both_sides(lab: Lab) -> None:
     await lab.add_machines(2)
     first, second = agents_of(lab, "--cluster", "other")
     await first.start()
@@ -53,7 +53,7 @@ async def test_another_cluster_name_is_named_on_both_sides(lab: Lab) -> None:
     await logged(first, "'n2' is of the cluster 'other', not 'skvaller'")
 
 
-async def test_a_seed_that_does_not_answer_is_named_until_it_does(lab: Lab) -> None:
+async def test_an_unresponsive_seed_is_logged_and_joined_once_it_responds(lab: Lab) -> None:
     await lab.add_machines(2)
     first, second = agents_of(lab)
     await second.start()
@@ -63,7 +63,7 @@ async def test_a_seed_that_does_not_answer_is_named_until_it_does(lab: Lab) -> N
     await logged(second, "has joined the cluster: it knows n1")
 
 
-async def test_a_first_node_that_is_its_own_seed_has_nothing_to_say(lab: Lab) -> None:
+async def test_a_first_node_that_is_its_own_seed_logs_no_join_problem(lab: Lab) -> None:
     [node] = await lab.add_machines(1)
     places = ("--store", "oci-layout", "--layout-dir", node.directory / "layout")
     agent = Agent(node, f"localhost:{ROUTER_PORT},{node.address}:{ROUTER_PORT}", [], places)
@@ -76,7 +76,7 @@ async def _said(agent: Agent, text: str) -> bool:
     return text in agent.process.log()
 
 
-async def test_an_agent_that_restarts_while_its_only_seed_is_down_finds_whom_it_met(lab: Lab) -> None:
+async def test_an_agent_that_restarts_while_its_only_seed_is_down_rejoins_through_known_members(lab: Lab) -> None:
     nodes = await lab.add_machines(3)
     agents = [
         Agent(
@@ -90,7 +90,7 @@ async def test_an_agent_that_restarts_while_its_only_seed_is_down_finds_whom_it_
     for agent in agents:
         await agent.start()
     await all_met(agents)
-    seed, other, restarted = agents  # the last to start knows both others when it first notes any
+    seed, other, restarted = agents  # the last to start knows both others when it first saves its members
 
     async def remembered() -> bool:
         met = restarted.node.directory / "epoch.met"

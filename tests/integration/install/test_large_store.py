@@ -20,10 +20,10 @@ pytestmark = pytest.mark.timeout(400)
 
 OBJECTS = 100_000
 CPU = 0.05
-"""Of a core, for each agent: what the chart requests."""
+"""The share of a core for each agent, as the chart requests it."""
 LISTED_S_MAX = 200
 BYTES_EACH_MAX = 1500
-"""Of memory; the index, the store's own list, and what is left out."""
+"""The memory per object, for the index, the store's own list, and the keys that are not advertised."""
 
 
 def agent_with(node: Node, objects: int) -> Agent:
@@ -45,7 +45,7 @@ def memory_bytes(agent: Agent) -> int:
 
 
 async def cpu_until_ready_s(agent: Agent) -> float:
-    """What it takes until the agent answers."""
+    """Return the CPU time that the agent uses until it responds."""
 
     async def ready() -> bool:
         assert agent.process.running, agent.process.log()

@@ -35,7 +35,7 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
     await page.start()
     named = seed if through == "an address" else f"http://{lab.gateway}:{PAGE_PORT}/seeds"
     agents = [Agent(node, named, [registry]) for node in nodes]
-    # All at once: nobody can rely on a seed that is there already.
+    # Start all at once, so that no agent can rely on a seed that is already running.
     await asyncio.gather(*(agent.start() for agent in agents))
 
     async def have_met(*some: Agent) -> bool:
@@ -54,6 +54,6 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
     await registry.stop()
     await nodes[2].pull(image.name)
     assert nodes[2].content() == image.objects()
-    # It comes back, and those that are there are all that it can know: the page is gone, and it is the seed itself.
+    # The seed returns and must rejoin through the other members: the page is gone, and its own seed is itself.
     await agents[0].start()
     await until(lambda: have_met(*agents), MEET_S_MAX)

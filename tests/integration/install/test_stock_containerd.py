@@ -1,7 +1,7 @@
-"""containerd as it is installed: `skvaller configure` finds where it looks, and pulls come through the agents.
+"""With a stock containerd, `skvaller configure` finds the right directory, and pulls go through the agents.
 
-The configurations are Debian's, and what `containerd config default` prints; only where containerd keeps its data and
-listens is the lab's. Each node has an /etc of its own, so all paths in it are the usual ones.
+The configurations are Debian's, and the output of `containerd config default`. Only containerd's data directories and
+socket are changed for the lab. Each node has its own /etc, so all paths in it are the usual ones.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Machine:
         return await run(*self._enter(), "sh", "-c", shell)
 
     async def files(self) -> str:
-        """All that is in the directories that our commands may write to."""
+        """List the files, with checksums, in the directories that our commands may write to."""
         script = "find /etc/containerd /etc/docker /etc/containers -type f -exec sha256sum {} + -o -print 2>&1 | sort"
         return await run(*self._enter(), "sh", "-c", script)
 
@@ -96,7 +96,7 @@ class Machine:
 
 
 async def start_as_installed(lab: Lab, text: str, registry: Registry) -> tuple[list[Machine], list[Agent]]:
-    """Two machines whose containerd has this configuration and no hosts.toml; their agents are not asked yet."""
+    """Start two machines with this containerd configuration and no hosts.toml, so their agents are not used yet."""
     nodes = await lab.add_nodes(2)
     machines = [Machine(node) for node in nodes]
     for machine in machines:

@@ -1,4 +1,4 @@
-"""Which store an agent uses that was told none: with containerd, with Docker's way of running it, and without."""
+"""Which store an agent chooses with `store = "auto"`: with containerd, with Docker's containerd, and without one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def had_images(layout: Path) -> None:
     blob.touch()
 
 
-async def test_containerds_store_is_used_where_it_runs_unless_the_layout_was(lab: Lab, usual: Path) -> None:
+async def test_containerds_store_is_chosen_unless_the_layout_is_configured_or_in_use(lab: Lab, usual: Path) -> None:
     [node] = await lab.add_nodes(1)
     settings = Settings(containerd_socket=node.socket, layout_dir=usual)
     assert await choose_store(settings) == ("containerd", f"it runs at {node.socket}")
@@ -42,7 +42,7 @@ async def test_containerds_store_is_used_where_it_runs_unless_the_layout_was(lab
     assert await choose_store(Settings(store="containerd", layout_dir=usual)) == ("containerd", "")
 
 
-async def test_a_containerd_without_pods_and_images_is_none(lab: Lab, usual: Path) -> None:
+async def test_a_containerd_without_cri_is_chosen_only_if_it_has_images(lab: Lab, usual: Path) -> None:
     registry = await lab.add_registry()
     [node] = await lab.add_nodes(1)
     config = node.directory / "config.toml"
@@ -76,12 +76,12 @@ async def test_a_containerd_that_starts_later_at_boot_is_waited_for(
     assert (await choosing)[0] == "containerd"
 
 
-async def test_no_containerd_leaves_the_layout(usual: Path) -> None:
+async def test_the_layout_is_chosen_without_containerd(usual: Path) -> None:
     settings = Settings(containerd_socket=usual / "no.sock", layout_dir=usual)
     assert (await choose_store(settings))[0] == "oci-layout"
 
 
-async def test_an_agent_tells_its_store_at_the_start_and_the_doctor_finds_a_second_one(lab: Lab) -> None:
+async def test_an_agent_logs_its_store_at_startup_and_doctor_finds_duplicate_storage(lab: Lab) -> None:
     registry = await lab.add_registry()
     [node] = await lab.add_nodes(1)
     agent = Agent(node, "", [registry], ("--store", "auto", "--layout-dir", node.directory / "layout"))

@@ -108,7 +108,7 @@ class Jobs:
             self.dockers.append(docker)
 
     async def pull(self, image: Image, count: int, *, anonymous: bool = False) -> None:
-        """So many jobs at once, each with an empty store."""
+        """Run `count` jobs at once, each with an empty store."""
 
         async def skopeo(number: int, pod: Node) -> None:
             target = pod.directory / f"job-{number}"

@@ -28,7 +28,7 @@ async def has(node: Node, image: str) -> bool:
 
 
 async def leases(node: Node) -> list[str]:
-    """What prefetching holds on a node."""
+    """Return the leases that prefetching holds on a node."""
     async with client.connect(node.socket) as containerd:
         return [lease for lease in await containerd.leases("k8s.io") if lease.startswith(LEASES)]
 
@@ -50,7 +50,7 @@ async def arrived(node: Node, image: str, within_s: float = WITHIN_S) -> None:
 
 
 async def started(node: Node, *registries: Registry, **settings: object) -> tuple[Agent, Path]:
-    """An agent on a node with these settings in a file, and that file."""
+    """Start an agent with these settings in a file. Returns the agent and the file."""
     file = node.directory / "skvaller.toml"
     write(file, **settings)
     (agent,) = await start_agents([node], *registries, extra=("--config", str(file)))
@@ -58,18 +58,18 @@ async def started(node: Node, *registries: Registry, **settings: object) -> tupl
 
 
 def write(file: Path, **settings: object) -> None:
-    """Write settings, as JSON writes them."""
+    """Write a settings file. The values are formatted as JSON, which is valid TOML for them."""
     file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
 
 
 async def slow_down(node: Node, mbit: int = 80) -> None:
-    """Limit what comes to a node."""
+    """Limit the bandwidth towards a node."""
     limit = ("tbf", "rate", f"{mbit}mbit", "burst", "64kb", "latency", "50ms")
     await run("tc", "qdisc", "add", "dev", node.link, "root", *limit)
 
 
 async def halfway(node: Node, bytes_min: int = 4_000_000) -> bool:
-    """Whether containerd has got so much of a layer that has not come whole."""
+    """Whether containerd has more than `bytes_min` of an unfinished download."""
     try:
         sizes = [each.stat().st_size for each in (node.content_dir / "ingest").glob("*/data")]
     except FileNotFoundError:  # containerd has just committed a download
@@ -78,5 +78,5 @@ async def halfway(node: Node, bytes_min: int = 4_000_000) -> bool:
 
 
 async def nothing_left(node: Node) -> bool:
-    """Whether nothing is held for a pull that goes on later."""
+    """Whether prefetching has no lease left on a node."""
     return await leases(node) == []

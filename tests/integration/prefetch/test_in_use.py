@@ -1,4 +1,4 @@
-"""Which images a node uses, as real containers use them."""
+"""Finding the images in use on a node, with real containers."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from tests.lab.pods import create_container, pod, publish_pause
 from tests.waiting import until
 
 
-async def test_images_of_containers_are_in_use_and_those_that_were_there_before_the_pod_are_told(
-    lab: Lab, monkeypatch
-) -> None:
+async def test_images_in_use_are_reported_with_whether_each_was_there_before_its_pod(lab: Lab, monkeypatch) -> None:
     monkeypatch.setattr(in_use, "LOOK_S_MIN", 0.1)
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
@@ -27,10 +25,10 @@ async def test_images_of_containers_are_in_use_and_those_that_were_there_before_
     watching = asyncio.create_task(ImagesInUse(node.socket, seen.append, started.append).run())
 
     async def uses(*images: Use) -> None:
-        async def told() -> bool:
+        async def reported() -> bool:
             return bool(seen) and seen[-1] == frozenset(images)
 
-        await until(told, 20)
+        await until(reported, 20)
 
     try:
         await uses()

@@ -1,4 +1,4 @@
-"""A new node has the images that most others use before it takes pods, and images in use get more copies."""
+"""A new node fetches the images that most others use before it accepts pods, and images in use get more copies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def is_joined(agent: Agent) -> bool:
 
 
 @pytest.mark.timeout(300)
-async def test_a_new_node_is_ready_when_it_has_what_most_others_use(lab: Lab) -> None:
+async def test_a_new_node_is_ready_when_it_has_the_images_that_most_others_use(lab: Lab) -> None:
     registry, private = await lab.add_registry(), await lab.add_registry("private.test", LOGIN)
     old = await lab.add_nodes(3)
     await publish_pause(registry, old[0].directory / "pause")
@@ -60,7 +60,7 @@ async def test_a_new_node_is_ready_when_it_has_what_most_others_use(lab: Lab) ->
         await agent.process.stop()
         await registry.stop()
         await agent.start()
-        await until(lambda: is_joined(agent), 40)  # less than the worker waits for a runtime that is away
+        await until(lambda: is_joined(agent), 40)  # less than the worker's retries for an unavailable source
         assert await staged(new) == sorted([common.pinned, secret.pinned]), "the registry is not needed"
 
 

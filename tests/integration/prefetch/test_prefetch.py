@@ -1,4 +1,4 @@
-"""Images that are on nodes before a pod needs them: real containerds, registries and agents."""
+"""Prefetching by configuration and by command, with real containerds, registries and agents."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(300)
 
 
-async def test_configured_images_come_once_from_the_registry_and_leave_nothing_else(lab: Lab) -> None:
+async def test_configured_images_cost_one_registry_copy_and_leave_no_leases(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(3)
     image = await registry.publish("lib/app:v1", [3_000_000, 1_000_000])
@@ -61,7 +61,7 @@ async def all_pulled(agents: list[Agent]) -> bool:
 
 
 async def prefetch(agent: Agent, *arguments: str) -> dict[str, Any]:
-    """Run the command with the cluster secret, whatever becomes of it; what it says as JSON."""
+    """Run `skvaller prefetch` with the cluster secret, and return its JSON output even if it fails."""
     secret = str(agent.node.directory / "secret")
     command = shlex.join([*COMMAND, "prefetch", "--json", "--secret-file", secret, *arguments])
     said = await agent.node.run("sh", "-c", f"{command}; true", environment={"PYTHONPATH": str(ROOT)})
@@ -93,12 +93,12 @@ async def test_a_command_has_all_nodes_fetch_an_image_and_only_who_knows_the_sec
 
 
 async def reasons(agent: Agent, *images: str) -> str:
-    """Have the agent's own node fetch images; why some of them failed."""
+    """Prefetch images on the agent's own node. Returns the reasons for any failures."""
     rollout = await prefetch(agent, "--wait", "--timeout", "60s", "--nodes", agent.node.name, *images)
     return rollout["nodes"][0]["reason"]
 
 
-async def test_why_an_image_cannot_be_had_is_said_in_a_sentence(lab: Lab) -> None:
+async def test_a_failed_prefetch_reports_its_reason_in_a_sentence(lab: Lab) -> None:
     registry = await lab.add_registry()
     private = await lab.add_registry("private.test", Login("ann", "hunter2"))
     (node,) = await lab.add_nodes(1)
@@ -122,7 +122,7 @@ async def test_why_an_image_cannot_be_had_is_said_in_a_sentence(lab: Lab) -> Non
     assert await leases(node) == []
 
 
-async def test_nothing_is_fetched_onto_a_disk_that_is_full_enough(lab: Lab) -> None:
+async def test_nothing_is_fetched_onto_a_disk_above_the_limit(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     image = await registry.publish("lib/app:v1", [1000])
@@ -134,11 +134,11 @@ async def test_nothing_is_fetched_onto_a_disk_that_is_full_enough(lab: Lab) -> N
 
 
 async def reloaded(agent: Agent, times: int) -> bool:
-    """Whether the agent has read its settings again so often."""
+    """Whether the agent has reloaded its settings at least `times` times."""
     return await agent.metric("skvaller_reloads_total", result="done") >= times
 
 
-async def test_what_a_dead_agent_left_is_used_by_the_next_one_or_deleted(lab: Lab) -> None:
+async def test_a_killed_agents_partial_download_is_resumed_or_deleted_by_the_next_one(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     images = [await registry.publish(f"lib/app:v{number}", [20_000_000]) for number in (1, 2)]
@@ -158,7 +158,7 @@ async def test_what_a_dead_agent_left_is_used_by_the_next_one_or_deleted(lab: La
         assert registry.bytes_sent() < 1.4 * image.size(), "it went on where it was"
 
 
-async def test_a_command_that_waits_is_carried_out_though_its_agent_restarts(lab: Lab) -> None:
+async def test_a_waiting_command_completes_although_its_agent_restarts(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     image = await registry.publish("lib/app:v1", [20_000_000])
@@ -172,7 +172,7 @@ async def test_a_command_that_waits_is_carried_out_though_its_agent_restarts(lab
     assert await has(node, image.name)
 
 
-async def test_a_containerd_that_restarts_goes_on_with_the_pull(lab: Lab) -> None:
+async def test_a_pull_resumes_after_containerd_restarts(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     image = await registry.publish("lib/app:v1", [20_000_000])
@@ -187,7 +187,7 @@ async def test_a_containerd_that_restarts_goes_on_with_the_pull(lab: Lab) -> Non
     assert await agent.metric("skvaller_content_bytes_total", face="client") < 1.3 * image.size()
 
 
-async def test_a_pod_that_pulls_interrupts_prefetching_which_goes_on_later(lab: Lab) -> None:
+async def test_a_pods_pull_interrupts_prefetching_which_resumes_later(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     bulk = await registry.publish("lib/bulk:v1", [20_000_000 + number for number in range(3)])
@@ -204,7 +204,7 @@ async def test_a_pod_that_pulls_interrupts_prefetching_which_goes_on_later(lab: 
     assert registry.bytes_sent() < 1.4 * bulk.size(), "what was on its way was lost, and nothing more was fetched"
 
 
-async def test_a_prefetched_image_starts_without_a_pull_and_while_the_registry_is_away_others_give_it(lab: Lab) -> None:
+async def test_a_prefetched_image_starts_without_a_pull_and_peers_serve_it_during_an_outage(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(2)
     for node in nodes:
@@ -220,7 +220,7 @@ async def test_a_prefetched_image_starts_without_a_pull_and_while_the_registry_i
         await create_container(nodes[1], one, image.name)
 
 
-async def test_an_agent_of_the_first_release_is_named_as_too_old(lab: Lab, tmp_path: Path) -> None:
+async def test_an_agent_of_the_first_release_is_reported_as_too_old(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(2)
     image = await registry.publish("lib/app:v1", [1000])

@@ -83,7 +83,7 @@ async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_the
         assert await staged(first) == [], "its own pods pull them"
         received = await agents[1].metric("skvaller_content_bytes_total", face="client")
         snapshots = await second.ctr("snapshots", "ls")
-        await asyncio.sleep(1.5)  # for a second, nodes share what a registry said to one of them
+        await asyncio.sleep(1.5)  # nodes share a registry's answer for one second
         with pytest.raises(PullError, match=r"401|authorization|denied"):
             await second.pull(new[2].name)
         for image in new[1:]:

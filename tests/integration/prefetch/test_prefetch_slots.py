@@ -1,6 +1,6 @@
-"""Prefetching takes none of the downloads that containerd has for pods, and loses nothing when it is interrupted.
+"""Prefetching uses none of containerd's download slots, and loses nothing when it is interrupted.
 
-Run with containerd 2.1 and later too (`--containerd`), where all pulls of a node share three downloads.
+Run this with containerd 2.1 and later too (`--containerd`), where all pulls of a node share three slots.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.both_containerds]
 LAYERS = [20_000_000 + number for number in range(4)]
 
 
-async def test_one_layer_is_on_its_way_at_a_time_and_pods_that_prefetching_does_not_see_are_not_held_up(
+async def test_one_layer_downloads_at_a_time_and_pulls_that_bypass_the_mirror_are_not_delayed(
     lab: Lab,
 ) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     bulk = await registry.publish("lib/bulk:v1", LAYERS)
     agent, file = await started(node, registry)
-    aside = await lab.add_registry("aside.test")  # containerd is not led to the agent for it
+    aside = await lab.add_registry("aside.test")  # containerd does not use the mirror for this one
     small = await aside.publish("lib/small:v1", [50_000])
     await slow_down(node, 40)
     registry.forget()
@@ -47,7 +47,7 @@ async def test_one_layer_is_on_its_way_at_a_time_and_pods_that_prefetching_does_
 
 
 @pytest.mark.parametrize("wanted", ["the same image", "another image"])
-async def test_interrupted_in_the_middle_of_a_layer_the_rest_alone_is_fetched(lab: Lab, wanted: str) -> None:
+async def test_after_an_interruption_only_the_rest_of_the_layer_is_fetched(lab: Lab, wanted: str) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     bulk = await registry.publish("lib/bulk:v1", LAYERS[:2])

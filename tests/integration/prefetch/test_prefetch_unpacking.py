@@ -47,7 +47,7 @@ async def is_empty(node):
 
 
 def rewrite(layout, change):
-    """Replace the only image of a layout by what `change` makes of its manifest; it is given `read` and `put` too."""
+    """Replace the only image of a layout with the result of `change(manifest, read, put)`. Returns its digest."""
     blobs, index = layout / "blobs" / "sha256", json.loads((layout / "index.json").read_bytes())
 
     def read(descriptor):
@@ -195,7 +195,7 @@ async def test_an_image_is_unpacked_for_the_snapshotter_that_the_containers_of_i
     assert [len(await snapshots(node, each)) for each in ("overlayfs", "native")] == [2, 3]
 
 
-async def test_ctr_finds_what_was_prefetched_into_its_namespace_and_its_containers_count_as_use(lab: Lab) -> None:
+async def test_ctr_finds_an_image_prefetched_into_its_namespace_and_its_containers_are_reported(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     image = await registry.publish("lib/app:v1", [1000, 2000], [HERE, "s390x"])
@@ -207,10 +207,10 @@ async def test_ctr_finds_what_was_prefetched_into_its_namespace_and_its_containe
     assert node.content() == image.objects()
     assert len(await snapshots(node, namespace="default")) == 2
     await node.ctr("containers", "create", image.name, "one", "/app", containerd_namespace="default")
-    told = asyncio.Queue()
-    watching = asyncio.create_task(ImagesInUse(node.socket, told.put_nowait, lambda _here: None, "default").run())
+    reports = asyncio.Queue()
+    watching = asyncio.create_task(ImagesInUse(node.socket, reports.put_nowait, lambda _here: None, "default").run())
     try:
-        (use,) = await asyncio.wait_for(told.get(), WITHIN_S)
+        (use,) = await asyncio.wait_for(reports.get(), WITHIN_S)
     finally:
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)

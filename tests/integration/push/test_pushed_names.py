@@ -65,7 +65,7 @@ async def test_containerd_pushes_twice_and_gets_the_second_build_and_private_ima
     assert not [each for each in token_requests if "skvaller-push" in each]
 
 
-async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_means_the_real_registry(lab: Lab):
+async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_reaches_the_real_registry(lab: Lab):
     real = await lab.add_registry(f"{lab.gateway}")
     (node,) = await lab.add_nodes(1)
     pushed, theirs = await real.publish("app:build", [1000]), await real.publish("app:v1", [1000])
@@ -107,7 +107,7 @@ async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_means_the
 
 
 @pytest.mark.timeout(300)
-async def test_a_name_that_only_a_pattern_covers_never_means_the_real_registry(lab: Lab):
+async def test_a_name_that_only_a_pattern_covers_never_reaches_the_real_registry(lab: Lab):
     real = await lab.add_registry("eu.vendor.test")
     theirs, pushed = await real.publish("app:v1", [1000]), await real.publish("app:build", [1000])
     never_pushed = await real.publish("other:v1", [1000])

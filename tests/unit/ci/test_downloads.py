@@ -78,7 +78,7 @@ async def test_a_blob_that_does_not_fit_passes_through_without_holding_a_members
         assert await read_all(rest.body, len(DATA)) == DATA[5:]
 
 
-async def test_during_an_outage_it_passes_through_from_a_member_in_turns(tmp_path, monkeypatch):
+async def test_during_an_outage_an_uncached_blob_passes_through_from_a_member_in_turns(tmp_path, monkeypatch):
     monkeypatch.setattr("mirror.p2p.transfers.spool.MEMORY_BYTES_MAX", 0)
     registry = FakeRegistry(failure=UnavailableError("down"))
     async with downloads_from(FakePeer(), tmp_path, len(DATA) - 1, registry=registry) as downloads:

@@ -65,7 +65,7 @@ async def test_a_wrong_password_is_tried_once_and_a_corrected_one_at_once(caplog
 
 
 @pytest.mark.parametrize("failure", [RefusedError(403), OverQuotaError("429")])
-async def test_what_the_account_cannot_get_is_downloaded_anonymously(failure) -> None:
+async def test_an_object_that_the_account_cannot_get_is_downloaded_anonymously(failure) -> None:
     hub = Hub()
     hub.failures["paid"] = failure
     assert await hub.source.open(CONFIRMED) == "anonymous"

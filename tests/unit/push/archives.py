@@ -61,7 +61,7 @@ TWO = layout({"docker.io/library/app:dev": manifest(BASE, TOP), "quay.io/team/db
 
 
 def nested_repeats(times: int) -> list[bytes]:
-    """An image in six indexes, each of which lists the one before it so many times."""
+    """An image nested in six indexes, each of which lists the previous one repeatedly."""
     manifests = [manifest(BASE)]
     for _ in range(6):
         manifests.append(index(*[manifests[-1]] * times))

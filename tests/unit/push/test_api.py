@@ -76,7 +76,7 @@ def test_tokens_of_both_secrets_work_during_a_rotation_and_no_token_is_a_secret(
     assert ClusterSecret(tokens.current.encode()).curve_keys() != ClusterSecret(new).curve_keys()
 
 
-async def test_loopback_is_no_proof(agent):
+async def test_a_push_from_loopback_still_needs_the_token(agent):
     assert (await agent.push("v1", LAYER)).status == 201
     for token in ("", ANONYMOUS, agent.token[:-1], "é"):
         for method, path in (("POST", "blobs/uploads/"), ("PUT", "manifests/v2"), ("DELETE", "manifests/v1")):

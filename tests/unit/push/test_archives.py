@@ -91,7 +91,7 @@ def test_a_foreign_or_broken_file_gets_a_message_with_the_cause(data, cause):
 
 
 @pytest.mark.parametrize("archive", [tar(TWO), old_format()], ids=["oci", "docker"])
-def test_an_archive_that_is_cut_anywhere_is_called_so(archive):
+def test_an_archive_that_is_cut_anywhere_is_reported_as_cut_off(archive):
     for length in range(300, len(archive.rstrip(b"\0")) - 512, 256):
         with pytest.raises(ArchiveError, match="cut off"):
             read(archive[:length])

@@ -40,7 +40,7 @@ def hold(monkeypatch, owner, method, applies):
 
 
 def hold_thread(monkeypatch, owner, method):
-    """The same for all calls of a method that runs in a thread."""
+    """Make all calls of a method that runs in a thread wait for `released`."""
     held = SimpleNamespace(reached=threading.Event(), released=threading.Event(), ended=threading.Event())
     original = getattr(owner, method)
 

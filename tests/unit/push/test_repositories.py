@@ -68,7 +68,7 @@ async def test_a_repository_has_only_its_own_manifests_on_every_node(tmp_path):
 
 
 @pytest.mark.parametrize("skipped", ["HEAD of a blob", "mount", "HEAD of a manifest"])
-async def test_what_a_client_skipped_stays_while_its_image_is_removed(tmp_path, skipped):
+async def test_objects_that_a_client_skipped_stay_while_their_image_is_removed(tmp_path, skipped):
     async with agents(tmp_path, 4) as cluster:
         await cluster[0].push("v1", b"one")
         other = await outsider(cluster, "app:v1")
@@ -138,7 +138,7 @@ async def test_containerd_is_asked_to_log_in_at_its_first_head_unless_it_pulls_t
         assert (await agent.send("HEAD", f"/v2/{path}", headers=containerd, token="")).status == 200
 
 
-async def test_the_name_that_was_pushed_to_means_the_newest_push(tmp_path):
+async def test_the_name_that_was_pushed_to_resolves_to_the_newest_push(tmp_path):
     async with agents(tmp_path, push_registries="vendor.test") as (agent,):
         own = f"localhost:{agent.settings.client_port}"
         names = [("skvaller.internal", each) for each in ("localhost:5", "127.0.0.1:65535", "[::1]:80", "localhost")]

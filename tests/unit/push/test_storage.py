@@ -96,7 +96,7 @@ async def test_no_flipped_bit_in_a_record_gives_another_record(tmp_path):
             assert [*directory.records.values(), *directory.broken.values()] in ([], [RECORD]), position
 
 
-async def test_what_0_2_expired_by_its_own_clock_beats_older_images_but_not_a_real_copy(tmp_path):
+async def test_a_record_that_0_2_expired_by_its_own_clock_beats_older_images_but_not_a_real_copy(tmp_path):
     async with opened(tmp_path) as directory:
         await store(directory)
     (file,) = (tmp_path / "records").iterdir()

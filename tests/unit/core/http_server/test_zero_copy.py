@@ -82,7 +82,7 @@ async def client(url: str, receive_bytes: int = 0) -> AsyncGenerator[Client]:
 
 @dataclass
 class App:
-    """Answers `/file` from a file and `/socket` from one end of a socket pair, by whatever the server offers."""
+    """Serves `/file` from a file and `/socket` from one end of a socket pair, with the server's extensions."""
 
     file: Path
     events: Callable[[socket.socket], None] = lambda source: None
