@@ -112,28 +112,32 @@ class Record:
 
 
 class State(Enum):
-    """The kind of a report. In each description, "it" is the member that sends the report."""
+    """The kind of a report."""
 
     ACCEPTS = "accepts"
-    """It keeps copies. It withdraws this when it is drained or shuts down. This report has no record."""
+    """The member keeps copies. It withdraws this when it is drained or shuts down. This report has no record."""
     OFFERS = "offers"
-    """A client is pushing this image to it. The record has no version yet."""
+    """A client is pushing this image to the member. The record has no version yet."""
     READY = "ready"
-    """It has all blobs of an offer."""
+    """The member has all blobs of an offer."""
     HOLDS = "holds"
-    """It has the record and all blobs on its disk."""
+    """The member has the record and all blobs on its disk."""
     DECLINES = "declines"
-    """It could not take a copy, for the given reason."""
+    """The member could not take a copy, for the given reason."""
     KNOWS = "knows"
-    """It remembers a record that no running node holds. The report names no member, so all nodes share one key."""
+    """The member remembers a record that no running node holds. The report names no member, so all nodes
+    share one key.
+    """
     EXPIRES = "expires"
-    """It votes to remove the image, because no name or container needs it any more (`mirror.push.lifetimes`)."""
+    """The member votes to remove the image, because no name or container needs it any more
+    (`mirror.push.lifetimes`).
+    """
     FILLED = "filled"
-    """It reports its `Usage`, as two numbers in the report's reason. This report has no record."""
+    """The member reports its `Usage`, as two numbers in the report's reason. This report has no record."""
     MOVES = "moves"
-    """It holds the image, and asks that another node take its place."""
+    """The member holds the image, and asks that another node take its place."""
     RETAINS = "retains"
-    """It still has all blobs of this replaced image. This report and those below name no member."""
+    """The member still has all blobs of this replaced image. This report and those below name no member."""
     PLATFORMS = "platforms"
     """The reason lists the image's platforms, separated by commas."""
     SHARED = "shared"

@@ -105,7 +105,7 @@ class Repositories:
         found, seen = [root], {root}
         for digest in found:
             if digest not in self._children and self._reports.exists(digest, Kind.MANIFEST):
-                # It was removed a moment ago, or an earlier release accepted what this one refuses.
+                # The manifest was just removed, or an earlier release accepted what this one refuses.
                 with suppress(NotFoundError, InvalidManifestError):
                     await self.read(repository, digest)
             children = [each for each in self._children.get(digest, ()) if each not in seen]

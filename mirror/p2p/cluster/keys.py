@@ -13,7 +13,7 @@ seconds, as 8 big-endian bytes.
   `mirror.p2p.cluster.tag_precedence.Fact` with an image in its store. It is in the tag's group and does not expire.
 - *incomplete*: `L<algorithm><digest>`. The owner has the manifest of a tagged image, but not all of its layers.
 - *switch*: `K<at><1 or 0>`. Mirroring was switched on or off for all nodes. The latest key applies.
-- *switcher*: `W<at><1 or 0><who>`. Who set the switch to this state.
+- *switcher*: `W<at><1 or 0><who>`. Names the user who set the switch to this state.
 - *protection*: `P<rules>`. The owner protects these registries: see `mirror.p2p.cluster.protection`.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
   the pod names the digest. The flags in `UseWord` are in the same group.
