@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections import deque
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
@@ -34,8 +33,8 @@ ANSWER_S_MAX: Final = 3.0
 AT_ONCE_MAX: Final = 64
 """The maximum number of requests that wait for a response."""
 RUNNING_MAX: Final = 8
-KEPT_MAX: Final = 8
-"""The number of cluster-wide prefetches that are remembered."""
+KEPT_MAX: Final = RUNNING_MAX
+"""The number of cluster-wide prefetches that are remembered. Only finished ones are forgotten, oldest first."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
 KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
 LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
@@ -171,7 +170,7 @@ class Rollouts:
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
-        self._kept: deque[Rollout] = deque(maxlen=KEPT_MAX)
+        self._kept: list[Rollout] = []
         self._new: asyncio.Queue[Rollout] = asyncio.Queue()
 
     def start(self, rollout: Rollout) -> None:
@@ -179,6 +178,8 @@ class Rollouts:
         if sum(not each.ended for each in self._kept) >= RUNNING_MAX:
             raise ValueError(f"this agent leads {RUNNING_MAX} already: wait, or ask another one")
         rollout.number = next(self._numbers)
+        if len(self._kept) >= KEPT_MAX:
+            self._kept.remove(next(each for each in self._kept if each.ended))
         self._kept.append(rollout)
         self._new.put_nowait(rollout)
 

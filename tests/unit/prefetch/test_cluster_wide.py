@@ -144,6 +144,16 @@ async def test_an_agent_refuses_to_lead_more_than_the_limit_of_prefetches():
         rollouts.start(nodes.rollout())
 
 
+async def test_a_running_prefetch_stays_listed_while_later_ones_finish():
+    nodes, rollouts = Nodes("a"), Rollouts()
+    rollouts.start(nodes.rollout())
+    for _ in range(2 * rollout_module.KEPT_MAX):
+        rollouts.start(nodes.rollout(member("too old", peer_port="1")))
+    listed = rollouts.view()
+    assert len(listed) == rollout_module.KEPT_MAX
+    assert [each["number"] for each in listed if not each["ended"]] == [1]
+
+
 def test_a_full_queue_is_reported_as_a_failure():
     wishes = Wishes(lambda: 0.0)
     for number in range(WISHES_MAX):
