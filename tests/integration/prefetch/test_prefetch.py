@@ -52,7 +52,7 @@ async def test_configured_images_cost_one_registry_copy_and_leave_no_leases(lab:
     assert [await leases(node) for node in nodes] == [[], [], []]
     registry.forget()
     await nodes[0].pull(image.name)
-    assert registry.bytes_sent() < 10_000, "a pod's pull takes nothing any more"
+    assert registry.bytes_sent() < 10_000, "a pod's pull downloads no layers"
 
 
 async def all_pulled(agents: list[Agent]) -> bool:
@@ -155,7 +155,7 @@ async def test_a_killed_agents_partial_download_is_resumed_or_deleted_by_the_nex
         await agent.start()
         await until(lambda: nothing_left(node), WITHIN_S)
         assert await has(node, image.name) == wanted
-        assert registry.bytes_sent() < 1.4 * image.size(), "it went on where it was"
+        assert registry.bytes_sent() < 1.4 * image.size(), "the download resumed at its offset"
 
 
 async def test_a_waiting_command_completes_although_its_agent_restarts(lab: Lab) -> None:
@@ -201,7 +201,7 @@ async def test_a_pods_pull_interrupts_prefetching_which_resumes_later(lab: Lab) 
     assert len(bulk.layers().keys() & node.content()) < 2, "the pod waited for the prefetched layers"
     await arrived(node, bulk.name)
     assert await agent.metric("skvaller_prefetch_pauses_total") >= 1
-    assert registry.bytes_sent() < 1.4 * bulk.size(), "what was on its way was lost, and nothing more was fetched"
+    assert registry.bytes_sent() < 1.4 * bulk.size(), "only the bytes in flight were fetched again"
 
 
 async def test_a_prefetched_image_starts_without_a_pull_and_peers_serve_it_during_an_outage(lab: Lab) -> None:

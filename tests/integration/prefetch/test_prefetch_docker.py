@@ -51,7 +51,7 @@ async def test_a_host_that_runs_the_old_image_has_the_new_one_before_it_pulls(la
         new = await hub.publish("library/app:v2", [2 * MEGABYTE])
         await first.run("docker pull app:v2")
         await until(partial(counted, second, 'prefetches_total{result="pulled"} 1'), 60)
-        assert not await works(second, "docker image inspect app:v2"), "a guess gets no name"
+        assert not await works(second, "docker image inspect app:v2"), "a predicted image is only staged"
         snapshots = "ctr --namespace moby snapshots ls | grep --count ^sha256 || true"
         before = await second.run(snapshots)
         assert sum(map(hub.bytes_sent, new.layers())) == new.size()

@@ -15,7 +15,7 @@ def test_a_task_that_wakes_slightly_early_or_late_sleeps_until_the_next_tick(
     now = 1000 + late_s
     monkeypatch.setattr(ticks.time, "time", lambda: now)
     assert now + to_tick(1.0) == pytest.approx(1001)
-    assert now + to_tick(2.0) == pytest.approx(1002), "a tick of those that look more often, too"
+    assert now + to_tick(2.0) == pytest.approx(1002), "longer periods share the same ticks"
 
 
 def test_the_first_pause_is_at_least_half_a_period(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,7 +81,7 @@ async def test_a_new_node_is_ready_when_its_images_have_arrived_or_failed():
     stage = Stage(3, prefetch_join_percent=80)
     async with stage.running():
         await until(stage.wishes.all)
-        assert stage.wanted(Source.JOIN) == [APP.image], "what is protected is not asked for"
+        assert stage.wanted(Source.JOIN) == [APP.image], "protected images get no job"
         assert not stage.automatic.joined
         stage.wishes.fails(APP.image, "no such tag")
         await until(lambda: stage.automatic.joined)

@@ -104,4 +104,4 @@ def test_a_runtime_that_discards_layers_makes_no_copies() -> None:
     _, discards = copying_node(cluster, "discards", ROOT)
     assert keeps.keeps_layers(IMAGES)
     assert not discards.keeps_layers(IMAGES)
-    assert discards.keeps_layers({}), "nothing says otherwise"
+    assert discards.keeps_layers({}), "without pulled images, it is assumed to keep layers"

@@ -51,7 +51,7 @@ def test_an_image_was_already_there_if_it_is_older_than_the_pod() -> None:
     known = records(IMAGE_ID, at=5)
     assert found_here([container()], {"pod": 6 * 10**9}, known) == [True]
     assert found_here([container()], {"pod": 4 * 10**9}, known) == [False]
-    assert found_here([container(restarts=1)], {"pod": 4 * 10**9}, known) == [], "nobody waits for it again"
+    assert found_here([container(restarts=1)], {"pod": 4 * 10**9}, known) == [], "a restart does not wait for the image"
     assert found_here([container()], {}, known) == []
 
 

@@ -54,8 +54,8 @@ def test_established_nodes_of_the_same_zone_and_platform_are_preferred() -> None
         member("new"),
     )
     assert alike(me, [near, far, arm, new], [new]) == [near]
-    assert alike(me, [far, arm], []) == [far], "the first of its zone looks at others"
-    assert alike(me, [new, far], [new, far]) == [new], "when all restarted, all count"
+    assert alike(me, [far, arm], []) == [far], "the first node of a zone uses other zones"
+    assert alike(me, [new, far], [new, far]) == [new], "new nodes are used if all nodes are new"
     assert alike(me, [arm], []) == []
 
 
@@ -66,7 +66,7 @@ def test_a_new_node_decides_once_the_others_have_advertised_their_images() -> No
     assert not hearing.is_over(102, [*NODES, old_agent], NODES, behind=True)
     assert not hearing.is_over(103, [*NODES, old_agent], NODES[1:], behind=False)
     assert hearing.is_over(103, [*NODES, old_agent], NODES, behind=False), (
-        "an agent of an earlier release tells nothing"
+        "an agent of an earlier release is not waited for"
     )
     assert hearing.is_over(102 + TELLING_S, NODES, [], behind=True), "it does not wait for ever"
 

@@ -97,7 +97,7 @@ class Watcher:
         for event in events:
             match event:
                 case ContentAdded(digest):
-                    assert digest not in self.digests, "told twice that it came"
+                    assert digest not in self.digests, "it was reported as added twice"
                     self.digests.add(digest)
                 case ContentRemoved(digest):
                     self.digests.remove(digest)
@@ -287,7 +287,7 @@ async def test_wrong_bytes_are_not_kept(tmp_path: Path, caplog: pytest.LogCaptur
     assert blobs_on_disk(tmp_path) == set()
     assert unfinished(tmp_path) == []
     assert "do not have this digest" in caplog.text
-    assert await keep(store, b"right"), "the next try is welcome"
+    assert await keep(store, b"right"), "a later attempt succeeds"
 
 
 async def test_an_aborted_ingest_leaves_nothing(tmp_path: Path) -> None:
@@ -711,7 +711,7 @@ async def test_a_deferred_listing_is_complete_and_includes_objects_added_before_
         store.check()
         assert blobs_on_disk(tmp_path) == set(map(Digest.of, left)), "the least recently used went"
         assert await keep(store, b"y" * 100)
-        assert Digest.of(old[-3]) not in blobs_on_disk(tmp_path), "and goes on to go first"
+        assert Digest.of(old[-3]) not in blobs_on_disk(tmp_path), "eviction continues in that order"
 
 
 async def test_an_empty_store_yields_an_empty_first_batch(tmp_path: Path) -> None:

@@ -183,7 +183,7 @@ async def test_a_connection_that_is_idle_after_an_answer_is_closed_later(monkeyp
         assert await client.status() == 200
         await asyncio.sleep(0.4)
         client.writer.write(get())
-        assert await client.status() == 200, "the limit of a request is none of idleness"
+        assert await client.status() == 200, "the request deadline does not apply to idle time"
         assert await client.closed()
     assert not refusals
 

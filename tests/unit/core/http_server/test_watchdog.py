@@ -76,7 +76,7 @@ def a_hung_loop_refuses_connections_then_dies() -> None:
         assert child.stderr is not None
         said = child.stderr.read()
         assert "no more connections" in said
-        assert "time.sleep" in said or "main" in said, "the place where it hangs is told"
+        assert "time.sleep" in said or "main" in said, "the traceback shows where it hangs"
 
 
 def a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly() -> None:

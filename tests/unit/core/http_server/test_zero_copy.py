@@ -396,7 +396,7 @@ async def test_a_window_that_may_have_to_come_from_the_disk_is_read_by_a_thread(
     async with serving(app) as url, client(url) as http:
         await http.ask(request("/file"))
         assert await http.answer() == DATA
-    assert asked == [0], "more looks would disturb the kernel's read-ahead"
+    assert asked == [0], "more probes would disturb the kernel's read-ahead"
     assert read == list(range(0, len(DATA), sendfile.WINDOW_BYTES))
 
 

@@ -19,7 +19,7 @@ def test_each_change_is_logged_once_with_its_requester(caplog: pytest.LogCapture
     there.look()
     switch.switch(on=True, now=NOW + 5)
     there.look()
-    assert len(caplog.records) == 1, "who asked may come a moment later"
+    assert len(caplog.records) == 1, "the requester may arrive a moment later"
     there.look()
     assert [record.getMessage() for record in caplog.records] == [
         "mirroring is off for all nodes: user 1000 on node-a asked for it",

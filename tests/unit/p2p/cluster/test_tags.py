@@ -109,7 +109,9 @@ def test_a_recent_verification_by_any_node_is_not_published_again(node: FakeNode
     this.verified(REPOSITORY, TAG, OLD, NOW + 60, 60)
     assert node.keys == {verified(OLD, NOW - 5), verified(OLD, NOW + 60)}
     this.verified(REPOSITORY, TAG, NEW, NOW + 61, 60)
-    assert node.keys == {verified(OLD, NOW - 5), verified(NEW, NOW + 61)}, "of itself, a node keeps the last word"
+    assert node.keys == {verified(OLD, NOW - 5), verified(NEW, NOW + 61)}, (
+        "a node keeps only its own latest verification"
+    )
 
 
 def test_a_delayed_older_answer_does_not_replace_a_newer_one(node: FakeNode) -> None:
@@ -171,9 +173,9 @@ def test_every_node_repeats_the_switch_so_that_it_outlives_the_node_that_set_it(
     assert not is_on(other)
     one.tidy(NOW + 1)
     other.tidy(NOW + 1)
-    assert node.keys == {SwitchElement(NOW, mirroring=False).key}, "however many say it, it is one element"
+    assert node.keys == {SwitchElement(NOW, mirroring=False).key}, "all nodes repeat the same key"
     one.switch(on=True, now=NOW - 30)
-    assert is_on(other), "the last throw counts, also by a clock that is behind"
+    assert is_on(other), "the last change applies, even if its clock is behind"
     node.keys.discard(SwitchElement(NOW, mirroring=False).key)
     other.tidy(NOW + 2)
     assert node.keys == {SwitchElement(NOW + 1, mirroring=True).key}
