@@ -51,9 +51,9 @@ class DiskGuard:
         return has_kubelet() if self._kubelet is None else self._kubelet
 
     def available(self, directory: Path | Disk, free_share: float = FREE_SHARE_MIN) -> Space:
-        """What may still be written below a directory; negative if the disk is past the limit. Raises `OSError`.
+        """Return how much may still be written below a directory. It is negative if the disk is past the limit.
 
-        `free_share` applies only if `disk_free_min` is `auto`.
+        `free_share` applies only if `disk_free_min` is `auto`. Raises `OSError`.
         """
         disk = _measured(directory)
         return disk.free - self._kept(disk, free_share) - self._reserved_on(disk)

@@ -1,6 +1,6 @@
-"""How one setting is declared, and how its text becomes a value.
+"""Declares settings (`option`), and parses their values from text.
 
-Each `read_...` takes a text and returns a value, or raises ValueError that says what is allowed.
+Each `read_...` function takes a string and returns a value, or raises a ValueError that says what is allowed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSIN
 
 
 def words(text: str) -> tuple[str, ...]:
-    """A list: separated by commas or white space."""
+    """Split a list that is separated by commas or white space."""
     return tuple(part for part in re.split(r"[,\s]+", text) if part)
 
 
@@ -46,26 +46,26 @@ def quoted(text: str) -> str:
 
 
 def read_text(text: str) -> str:
-    """A name."""
+    """Parse a non-empty, printable name."""
     if not text or len(text) > 253 or not text.isprintable():
         raise ValueError("1 to 253 printable characters")
     return text
 
 
 def read_optional_text(text: str) -> str:
-    """A name, or nothing."""
+    """Parse a name that may be empty."""
     return read_text(text) if text else ""
 
 
 def read_port(text: str) -> int:
-    """A port."""
+    """Parse a port number."""
     if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 65536:
         raise ValueError("a port, 1 to 65535")
     return int(text)
 
 
 def read_address(text: str) -> str:
-    """An IP address."""
+    """Parse an IP address."""
     try:
         return str(ip_address(text))
     except ValueError:
@@ -73,7 +73,7 @@ def read_address(text: str) -> str:
 
 
 def read_seed(text: str) -> str:
-    """Another agent as `host:port`. The text may leave out the default port."""
+    """Parse the address of another agent, and return it as `host:port`. The default port may be omitted."""
     with suppress(ValueError):
         return f"[{IPv6Address(text[1:-1] if text.startswith('[') and text.endswith(']') else text)}]:{ROUTER_PORT}"
     if _HOST_NAME.fullmatch(text):
@@ -86,7 +86,7 @@ def read_seed(text: str) -> str:
 
 
 def read_loopback(text: str) -> str:
-    """An IP address of this machine alone."""
+    """Parse a loopback IP address."""
     address = read_address(text)
     if not ip_address(address).is_loopback:
         raise ValueError("a loopback address (127.0.0.1 or ::1): pulls come from this machine alone")
@@ -99,7 +99,7 @@ _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 def read_duration(text: str, unit: str = "s") -> float:
-    """A duration such as `90s` or `1h30m`. `unit` is that of the result, and of a bare number."""
+    """Parse a duration such as `90s` or `1h30m`. `unit` is the unit of the result, and of a bare number."""
     if re.fullmatch(DURATION, text):
         return sum(float(number) * _UNITS_S[each] for number, each in re.findall(_DURATION_PART, text)) / _UNITS_S[unit]
     with suppress(ValueError):
@@ -109,7 +109,7 @@ def read_duration(text: str, unit: str = "s") -> float:
 
 
 def read_seconds(text: str) -> float:
-    """A duration of up to an hour, in seconds."""
+    """Parse a duration of up to an hour, and return it in seconds."""
     with suppress(ValueError):
         if (seconds := read_duration(text)) <= 3600:
             return seconds
@@ -135,7 +135,7 @@ _UNITS: Final = {
 
 
 def read_size(text: str) -> int:
-    """A number of bytes, with or without a unit."""
+    """Parse a number of bytes, with or without a unit."""
     match = re.fullmatch(SIZE, text)
     whole, _, fraction = match[1].partition(".") if match else ("", "", "")
     if match is None or (fraction.strip("0") and not match[2]):  # `1.5` has probably lost its unit
@@ -144,7 +144,7 @@ def read_size(text: str) -> int:
 
 
 def read_size_or_share(text: str) -> int | Share:
-    """A number of bytes, or a percentage of a disk."""
+    """Parse a number of bytes, or a percentage of a disk."""
     if share := re.fullmatch(SHARE, text):
         return Share(float(share[1])) if float(share[1]) else 0
     try:
@@ -154,7 +154,7 @@ def read_size_or_share(text: str) -> int | Share:
 
 
 def read_free_min(text: str) -> FreeMin:
-    """The free space to keep on a disk."""
+    """Parse the free space to keep on a disk: a size, a percentage, or `auto`."""
     if text == "auto":
         return "auto"
     with suppress(ValueError):
@@ -165,7 +165,7 @@ def read_free_min(text: str) -> FreeMin:
 
 
 def read_days(text: str) -> float:
-    """A duration, in days."""
+    """Parse a duration, and return it in days."""
     with suppress(ValueError):
         if (days := read_duration(text, "d")) <= 99_999:
             return days
@@ -173,7 +173,7 @@ def read_days(text: str) -> float:
 
 
 def read_flag(text: str) -> bool:
-    """Yes or no."""
+    """Parse a boolean: true, on or yes, or false, off or no."""
     value = _FLAGS.get(text.lower())
     if value is None:
         raise ValueError("true or false")
@@ -181,7 +181,7 @@ def read_flag(text: str) -> bool:
 
 
 def read_count(text: str) -> int:
-    """A positive number."""
+    """Parse a positive integer."""
     if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 100_000:
         raise ValueError("a number, 1 to 99999")
     return int(text)
@@ -196,12 +196,12 @@ def read_count_or_auto(text: str) -> int | Literal["auto"]:
 
 
 def read_percent(text: str) -> int:
-    """A whole percentage, with or without the percent sign."""
+    """Parse a whole percentage, with or without the percent sign."""
     return _read_up_to_100(match[1] if (match := re.fullmatch(PERCENT, text)) else text, "a whole percentage")
 
 
 def read_copies(text: str) -> int:
-    """How many copies, or none."""
+    """Parse a number of copies, which may be 0."""
     return _read_up_to_100(text, "a number of nodes")
 
 
@@ -212,7 +212,7 @@ def _read_up_to_100(text: str, what: str) -> int:
 
 
 def read_images(text: str) -> tuple[str, ...]:
-    """Names of images, each once and in full."""
+    """Parse a list of image names. They are expanded to their full form, and duplicates are removed."""
     try:
         names = tuple(dict.fromkeys(map(image_name, words(plain_text(text)))))
     except InvalidReferenceError as error:
@@ -223,7 +223,7 @@ def read_images(text: str) -> tuple[str, ...]:
 
 
 def read_path(text: str) -> Path:
-    """An absolute path."""
+    """Parse an absolute path."""
     path = Path(text)
     if not text or not path.is_absolute():
         raise ValueError("an absolute path")
@@ -232,12 +232,12 @@ def read_path(text: str) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One of several words."""
+    """A parser that accepts one of the `allowed` words."""
 
     allowed: tuple[str, ...]
 
     def __call__(self, text: str) -> str:
-        """Read one, in capitals too."""
+        """Parse a choice, ignoring case."""
         if text.lower() not in self.allowed:
             raise ValueError(f"one of {', '.join(self.allowed)}")
         return text.lower()
@@ -248,7 +248,7 @@ PAGE_SEEDS: Final = ("http://", "https://")
 
 
 class SettingsError(Exception):
-    """A setting that cannot be used; says which, its value, where it came from and what is allowed."""
+    """A setting is invalid. The message has its name and value, where it was set, and what is allowed."""
 
 
 def read_addresses(text: str) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ log = logging.getLogger("mirror.cluster.encryption")
 
 
 def unencrypted_members(node: Node) -> list[str]:
-    """The names of the members without TLS, if this node has it."""
+    """Return the names of the members without TLS. The list is empty if this node does not use TLS either."""
     if PEER_TLS not in node.me.attributes:
         return []
     return sorted(member.name for member in node.members() if PEER_TLS not in member.attributes)

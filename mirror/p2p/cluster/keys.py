@@ -178,7 +178,7 @@ class Known:
     """What the cluster knows about a tag, for this node's platform.
 
     `verified` is the registry's newest answer, as long as a running agent advertises it. Only that can make a tag
-    fresh. `stored` is the tag's digest according to the nodes' stores. `meaning` is the fact that
+    fresh. `stored` is the digest to use without that verification. `meaning` is the fact that
     `mirror.p2p.cluster.tag_precedence.decide` chose among `facts`, and `recalled` is true if the tag was invalidated
     after that.
     """
