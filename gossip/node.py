@@ -18,7 +18,7 @@ from gossip.errors import DecodeError, DuplicateNameError, EpochFileError, JoinE
 from gossip.network.epoch_file import load_counter, save_counter
 from gossip.network.join_diagnosis import JoinDiagnosis, is_loopback, loopback_problem
 from gossip.network.key_file import load_keys, save_keys
-from gossip.network.questions import Conversation
+from gossip.network.questions import PendingQuestions
 from gossip.network.resolver import Resolver
 from gossip.network.transport import Address, Handler, Knock, Transport
 from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
@@ -120,7 +120,7 @@ class Node:
         """The number of tasks in `run`, plus those that it has raised the failure to."""
         self._held_back: list[tuple[Change, bytes]] | None = None
         """Changes of this node's own keys that wait while `__aenter__` sorts the keys."""
-        self._conversation = Conversation(self.counters, self._rng)
+        self._questions = PendingQuestions(self.counters, self._rng)
 
     async def __aenter__(self) -> Self:
         """Bind the sockets and start to join. Raises `BindError` or `EpochFileError`."""
@@ -373,11 +373,11 @@ class Node:
         self._raise_unsupervised_failure()
         assert len(payload) <= QUESTION_BYTES_MAX
         if name == self.me.name:
-            return self._conversation.answer(name, payload)
+            return self._questions.answer(name, payload)
         other = self._replica.membership.others.get(name)
         if other is None or self._transport is None:
             raise UnansweredError(f"{name} is not a member")
-        with self._conversation.asking(name, payload) as (question, answered):
+        with self._questions.asking(name, payload) as (question, answered):
             self._perform([Send(self._replica.sender(), other.member, question)])
             try:
                 async with asyncio.timeout(timeout_s):
@@ -402,7 +402,7 @@ class Node:
 
         If the handler raises `ValueError`, the request is counted as dropped and gets no response.
         """
-        self._conversation.answer = answer
+        self._questions.answer = answer
 
     # Driving the replica.
 
@@ -509,7 +509,7 @@ class Node:
             self._drive(partial(self._replica.receive, sender, message), reply)
 
     def _handle_question(self, asker: str, message: Question | Answer, _now: float) -> list[Reply]:
-        return [Reply(self._replica.sender(), answer) for answer in self._conversation.receive(asker, message)]
+        return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(asker, message)]
 
     def _connected(self, name: str) -> None:
         # The subscription travels to the publisher while the replica dials for anti-entropy, so no update is missed.

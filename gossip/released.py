@@ -1,7 +1,7 @@
-"""Import paths of earlier releases: they go on working, and lead to where things are now.
+"""Keeps the import paths and names of earlier releases working, by mapping them to the current ones.
 
-A program that says `from gossip.or_set import Delta` runs with this release too. The project's own code uses today's
-paths only. Nothing here is loaded for `mirror` until somebody asks for a former path of it (`mirror.compat`).
+For example, `from gossip.or_set import Delta` still works. The project's own code uses only current paths.
+`mirror.compat` uses the same mechanism, and loads its tables only when a former path is imported.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class FormerPaths(MetaPathFinder, Loader):
-    """Makes a module for each path that there was. It stands last in `sys.meta_path`, so real modules win.
+    """An import hook that creates a module for each former path. It is last in `sys.meta_path`, so real modules win.
 
-    `modules` leads from a former module to the one that has its names now; `names` from a former `module.name` to
-    today's, where the name changed or went elsewhere.
+    `modules` maps a former module to its successor. `names` maps a former `module.name` to the current one, for names
+    that were renamed or moved separately.
     """
 
     def __init__(self, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
@@ -53,7 +53,7 @@ class FormerPaths(MetaPathFinder, Loader):
                 vars(module)[name] = value
 
     def names_of(self, former: str) -> Callable[[str], object]:
-        """The `__getattr__` of a former module, of a package that has its name now, and of one that lost some names."""
+        """Return the module-level `__getattr__` that resolves the former names of the module `former`."""
 
         def find(name: str) -> object:
             if is_special(former, name):
@@ -67,7 +67,7 @@ class FormerPaths(MetaPathFinder, Loader):
 
 
 def is_special(module: str, name: str) -> bool:
-    """Whether Python itself asks for the name: `__path__`, or a module of a package before it is imported."""
+    """Return whether the import system itself is looking for this name: a dunder, or a submodule not yet imported."""
     return name.startswith("__") or (hasattr(sys.modules[module], "__path__") and bool(find_spec(f"{module}.{name}")))
 
 
@@ -101,7 +101,7 @@ MODULES: Final[Mapping[str, str]] = {
     "gossip.transport": "gossip.network.transport",
     "gossip.zap": "gossip.network.zap",
 }
-# Limits of rules that are gone: nothing is kept back, or waits, for their sake any more.
+# Limits of buffers and delays that no longer exist.
 BYTES_MAX: Final = 0
 PER_OWNER_MAX: Final = 0
 WHOLE_DELAY_S: Final = 0.0
@@ -117,6 +117,26 @@ NAMES: Final[Mapping[str, str]] = {
     "gossip.gaps.BYTES_MAX": "gossip.released.BYTES_MAX",
     "gossip.gaps.PER_OWNER_MAX": "gossip.released.PER_OWNER_MAX",
     "gossip.membership.SERVER_KEY_BYTES": "gossip.config.SERVER_KEY_BYTES",
+    "gossip.protocol.member_records.Encounters": "gossip.protocol.member_records.MemberRecords",
+    "gossip.protocol.owner_sets.Content": "gossip.protocol.owner_sets.OwnerSets",
+    "gossip.protocol.anti_entropy.Exchange": "gossip.protocol.anti_entropy.AntiEntropy",
+    "gossip.protocol.links.Listening": "gossip.protocol.links.Links",
+    "gossip.protocol.failure_detector.Detector": "gossip.protocol.failure_detector.FailureDetector",
+    "gossip.network.questions.Conversation": "gossip.network.questions.PendingQuestions",
+    "gossip.planning.record.Fate": "gossip.planning.record.DeathOutcome",
+    "gossip.planning.record.Scar": "gossip.planning.record.PartitionOutcome",
+    "gossip.planning.record.Moment": "gossip.planning.record.SecondStats",
+    "gossip.state.membership.Other": "gossip.state.membership.KnownMember",
+    "gossip.protocol.failure_detector.DEAF_MIN": "gossip.protocol.failure_detector.ISOLATION_NEIGHBOURS_MIN",
+    "gossip.protocol.failure_detector.BLAME_S": "gossip.protocol.failure_detector.DEGRADE_S",
+    "gossip.protocol.failure_detector.LOOKED_AT_MAX": "gossip.protocol.failure_detector.EXAMINED_MAX",
+    "gossip.protocol.replica.TAUGHT_S": "gossip.protocol.replica.JOINING_S",
+    "gossip.state.membership.JUDGED_MAX": "gossip.state.membership.HIDDEN_AT_ONCE_MAX",
+    "gossip.state.membership.DENIALS": "gossip.state.membership.REFUTATIONS_MIN",
+    "gossip.state.membership.DENIED_S": "gossip.state.membership.REFUTATION_WINDOW_S",
+    "gossip.protocol.comparison.TOLD_MAX": "gossip.protocol.comparison.LISTED_MAX",
+    "gossip.protocol.member_records.NAMESAKE_S": "gossip.protocol.member_records.DUPLICATE_PING_S",
+    "gossip.protocol.anti_entropy.LINE_MAX": "gossip.protocol.anti_entropy.QUEUE_MAX",
 }
 
 FORMER: Final = FormerPaths(MODULES, NAMES)

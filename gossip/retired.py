@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from gossip.state.or_set import Delta
 
 
-class Content(owner_sets.Content):
+class Content(owner_sets.OwnerSets):
     """Ignores `taught`, because a replica now forwards every update that is new to it."""
 
     def apply(self, delta: Delta, source: str, now: float, *, taught: bool = False) -> None:
@@ -26,7 +26,7 @@ class Content(owner_sets.Content):
         super().install(owner, cell)
 
 
-class Encounters(member_records.Encounters):
+class Encounters(member_records.MemberRecords):
     """Ignores `taught`, as `Content` does."""
 
     def learn(
@@ -36,7 +36,7 @@ class Encounters(member_records.Encounters):
         super().learn(claim, now, source=source, witnessed=witnessed)
 
 
-class Exchange(anti_entropy.Exchange):
+class Exchange(anti_entropy.AntiEntropy):
     """Makes the `soon` argument of `tick` optional."""
 
     def tick(self, now: float, soon: float | None = None) -> None:

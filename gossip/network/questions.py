@@ -11,6 +11,7 @@ import itertools
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from gossip import released
 from gossip.wire.messages import Answer, Question
 
 if TYPE_CHECKING:
@@ -18,9 +19,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from gossip.counters import Counters
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 
-class Conversation:
+class PendingQuestions:
     """Tracks a node's pending requests, and passes incoming requests to the application's handler `answer`."""
 
     def __init__(self, counters: Counters, rng: random.Random) -> None:

@@ -8,7 +8,7 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from gossip.planning.record import Fate, Record, Scar
+from gossip.planning.record import DeathOutcome, PartitionOutcome, Record
 from gossip.planning.scenario import SHARING
 from gossip.protocol.outputs import Publish
 from gossip.simulated_network import Change, Faults
@@ -53,7 +53,7 @@ class FullRun:
         zones = {name: scenario.zone(number) for number, name in enumerate(self._names)}
         faults = Faults(scenario.loss, 0.0, scenario.latency_s, scenario.latency_between_s, ordered=True)
         self._cluster = _Watched(scenario.seed, self._names[:SEEDS], faults, zones, self._on_claim)
-        self._dead: dict[str, Fate] = {}
+        self._dead: dict[str, DeathOutcome] = {}
         self._called_down: set[tuple[str, object]] = set()
         self._side: frozenset[str] = frozenset()
         self._partitioned = False
@@ -152,7 +152,7 @@ class FullRun:
 
     def _die(self, death: Death) -> None:
         victims = self._rng.sample(self._cluster.running(), death.nodes)
-        outcome = Fate(death, victims, seen=dict.fromkeys(victims))
+        outcome = DeathOutcome(death, victims, seen=dict.fromkeys(victims))
         self._record.fates.append(outcome)
         for name in victims:
             self._dead[name] = outcome
@@ -164,7 +164,7 @@ class FullRun:
             self._cluster.stall(name, pause.for_s)
 
     def _start_partition(self, partition: Partition) -> None:
-        self._record.scars.append(Scar(partition))
+        self._record.scars.append(PartitionOutcome(partition))
         self._side = frozenset(self._names[: round(partition.share * len(self._names))])
         self._partitioned = True
         self._cluster.partition(sorted(self._side))

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.planning.report import Detection, Healing, Propagation, Report, Second, Traffic, quantile
 
 if TYPE_CHECKING:
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
 
     from gossip.planning.scenario import Death, Partition, Scenario
     from gossip.simulated_network import Change
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 WHEN: Final = ("quiet", "roll-out", "partition", "later")
 ECHO_S: Final = 1.0
@@ -23,7 +26,7 @@ WATCH_S: Final = 15.0
 
 
 @dataclass(slots=True)
-class Fate:
+class DeathOutcome:
     """The detection times for the nodes of one `Death`. `seen` has the nodes that are not hidden everywhere yet."""
 
     death: Death
@@ -44,7 +47,7 @@ class Fate:
 
 
 @dataclass(slots=True)
-class Scar:
+class PartitionOutcome:
     """The measurements for one partition."""
 
     partition: Partition
@@ -53,7 +56,7 @@ class Scar:
 
 
 @dataclass(slots=True)
-class Moment:
+class SecondStats:
     """The measurements for one second."""
 
     bytes_in: float
@@ -68,9 +71,9 @@ class Record:
 
     def __init__(self, scenario: Scenario, model: str) -> None:
         self.scenario = scenario
-        self.fates: list[Fate] = []
-        self.scars: list[Scar] = []
-        self.seconds: list[Moment] = []
+        self.fates: list[DeathOutcome] = []
+        self.scars: list[PartitionOutcome] = []
+        self.seconds: list[SecondStats] = []
         self.elapsed_s = 0.0
         self.false_downs = 0
         self._model = model
@@ -97,7 +100,7 @@ class Record:
 
     def second(self, bytes_in: Sequence[int], messages_in: int) -> None:
         """Finish a second, given the bytes that each node received and the total number of messages."""
-        moment = Moment(sum(bytes_in) / len(bytes_in), max(bytes_in), messages_in / len(bytes_in))
+        moment = SecondStats(sum(bytes_in) / len(bytes_in), max(bytes_in), messages_in / len(bytes_in))
         moment.hidden_pairs, self._hidden_pairs = self._hidden_pairs, 0
         moment.accusations = self._accusations - self._accusations_before
         self._accusations_before = self._accusations
@@ -173,7 +176,7 @@ def _propagation(when: str, changes: Sequence[Change], missing: int) -> Propagat
     return Propagation(when, len(changes), quantile(values, 0.5), quantile(values, 0.99), most, missing)
 
 
-def _detection(outcome: Fate) -> Detection:
+def _detection(outcome: DeathOutcome) -> Detection:
     at_s = outcome.death.at_s
     what = "power loss" if outcome.death.silently else "crash"
     everywhere_at = inf if outcome.seen else outcome.hidden_everywhere_at
@@ -181,7 +184,7 @@ def _detection(outcome: Fate) -> Detection:
     return Detection(what, at_s, len(outcome.victims), *after)
 
 
-def _healing(outcome: Scar) -> Healing:
+def _healing(outcome: PartitionOutcome) -> Healing:
     partition = outcome.partition
     healed_s = _after(partition.at_s + partition.for_s, outcome.healed_at)
     return Healing(partition.at_s, partition.for_s, healed_s, outcome.hidden_within_max)

@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Protocol
 
-from gossip.planning.record import Fate
+from gossip.planning.record import DeathOutcome
 from gossip.protocol.failure_detector import CHECK_S, CONFIRMATIONS
 from gossip.protocol.replica import REVISE_S
 from gossip.simulation import CONNECT_S
@@ -63,7 +63,7 @@ class _Victim:
     """A failed member. `down_bit` is the claim that it is DOWN, and `hidden` counts the nodes that hide it."""
 
     name: str
-    outcome: Fate
+    outcome: DeathOutcome
     down_bit: int = 0
     hidden: int = 0
     suspicions: dict[int, _Suspicion] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class Deaths:
         living = [node for node, alive in enumerate(self.alive) if alive]
         dying = self._dice.sample(living, death.nodes)
         names = [self._names[node] for node in dying]
-        outcome = Fate(death, names, seen=dict.fromkeys(names))
+        outcome = DeathOutcome(death, names, seen=dict.fromkeys(names))
         self._record.fates.append(outcome)
         for node in dying:
             self.alive[node] = False

@@ -15,6 +15,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.protocol import comparison
 from gossip.protocol.snapshot_parts import Incoming, Outgoing
 from gossip.state.or_set import BOTTOM
@@ -23,11 +24,13 @@ from gossip.wire.messages import HEADS_PER_MESSAGE_MAX, Buckets, Busy, Compare, 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from gossip.protocol.failure_detector import Detector
+    from gossip.protocol.failure_detector import FailureDetector
     from gossip.protocol.replica_state import State
     from gossip.state.cell import Cell
     from gossip.state.membership import Claim, Member
     from gossip.wire.messages import Message, Part, Standing
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 ASKED_MAX: Final = 2
 SERVED_MAX: Final = 4
@@ -51,13 +54,13 @@ IDLE_S: Final = 0.015
 ms, 65,536 keys then arrive in 1.1 s instead of 5 s. A busy machine seldom waits this long, and more parts would only
 block its event loop.
 """
-LINE_MAX: Final = 64
+QUEUE_MAX: Final = 64
 
 
-class Exchange:
+class AntiEntropy:
     """Both sides of anti-entropy for one replica. Methods return replies, and append other messages to `sends`."""
 
-    def __init__(self, state: State, detector: Detector) -> None:
+    def __init__(self, state: State, detector: FailureDetector) -> None:
         self.sends: list[tuple[Member, Message]] = []
         self.sync_at = 0.0
         self.slowdown = 1.0
@@ -81,7 +84,7 @@ class Exchange:
 
     def compare_with(self, name: str, at: float) -> None:
         """Queue a round with a member, to start at the time `at` or soon after."""
-        if len(self._queue) < LINE_MAX:
+        if len(self._queue) < QUEUE_MAX:
             self._queue[name] = None
         self.sync_at = min(self.sync_at, at)
 
@@ -118,7 +121,7 @@ class Exchange:
             return []
         # Only the first buckets fit into one round, so start at a random one.
         start = self._rng.randrange(len(differing))
-        some = self._hash.portion([*differing[start:], *differing[:start]], comparison.TOLD_MAX)
+        some = self._hash.portion([*differing[start:], *differing[:start]], comparison.LISTED_MAX)
         self._expect(source, now, whole=len(some) == len(differing))
         versions = comparison.versions(self._membership, self._sets, self._hash.members(some), now)
         return [Versions(some, tuple(versions)), *[More()] * (CREDIT - 1)]
@@ -235,7 +238,7 @@ class Exchange:
         assert len(self._asked) <= ASKED_MAX
         assert self._outgoing.keys() <= self._served.keys()
         assert len(self._served) <= SERVED_MAX
-        assert len(self._queue) <= LINE_MAX
+        assert len(self._queue) <= QUEUE_MAX
 
     def _serve(self, asker: str, claims: Sequence[Claim], have: Sequence[Standing], now: float) -> list[Message]:
         """Start a transfer in parts to a member, and return its first part or `Busy`."""

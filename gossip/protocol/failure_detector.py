@@ -34,6 +34,7 @@ from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.protocol.ticks import next_tick
 from gossip.state.membership import Claim, Status, Visibility
 from gossip.wire.messages import Ack, Nack, Ping, PingRequest
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
     from gossip.state.membership import Member, Membership
     from gossip.state.or_set import Epoch
     from gossip.wire.messages import Message
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 CHECK_S: Final = 0.5
 """How often the neighbours are checked for missing heartbeats."""
@@ -62,7 +65,7 @@ CONFIRMATIONS: Final = 3
 """The number of independent confirmations that reduce the suspicion timeout to its minimum (Lifeguard's K)."""
 ROUND_S: Final = 5.0
 """How often a random member is probed."""
-LOOKED_AT_MAX: Final = 1000
+EXAMINED_MAX: Final = 1000
 """The most members examined to find one to probe, since most may be DOWN. This takes 1 ms."""
 REVIVAL_S: Final = 10.0
 REVIVERS_MIN: Final = 10
@@ -73,9 +76,9 @@ UNREACHABLE_S: Final = 30.0
 (`Membership.unreachable`). It is short enough that the member stays ranked last, and that its failure is detected.
 Without this pause, five such members in a cluster of 40 triple the traffic.
 """
-BLAME_S: Final = 1.0
+DEGRADE_S: Final = 1.0
 """How often a node that receives no heartbeats raises its health multiplier."""
-DEAF_MIN: Final = 3
+ISOLATION_NEIGHBOURS_MIN: Final = 3
 """The number of neighbours that must all be unresponsive before a node assumes that the fault is its own."""
 
 
@@ -111,7 +114,7 @@ class _Relay:
     due: float
 
 
-class Detector:
+class FailureDetector:
     """The failure detector of one replica.
 
     The replica drains `sends`, the messages to send, and `claims`, the new SUSPECT and DOWN records. `check_at` is the
@@ -291,10 +294,12 @@ class Detector:
         soon = now + TICK_S_MIN  # the timer may fire this much before the check is due
         late = [name for name, other in linked.items() if other.disconnected or soon - other.heard_at > late_s]
         silent = sum(self._membership.silent(other, soon) for other in linked.values())
-        self._isolated = silent == len(linked) >= DEAF_MIN and not (late and self.health == HEALTH_WORST)
+        self._isolated = silent == len(linked) >= ISOLATION_NEIGHBOURS_MIN and not (
+            late and self.health == HEALTH_WORST
+        )
         if self._isolated:
             if now >= self._degrade_at:
-                self._degrade_at = now + BLAME_S
+                self._degrade_at = now + DEGRADE_S
                 self.strained()
             return
         for name in late:
@@ -401,13 +406,13 @@ class Detector:
             self.claims.append(Claim(replace(other.member, status=Status.DOWN)))
 
     def _probe_next_member(self, now: float) -> None:
-        for name in list(islice(self._newcomers, LOOKED_AT_MAX)):
+        for name in list(islice(self._newcomers, EXAMINED_MAX)):
             del self._newcomers[name]
             if self._probe(name, now):
                 return
         if not self._round:
             self._round = self._membership.live()
-        for _ in range(min(len(self._round), LOOKED_AT_MAX)):
+        for _ in range(min(len(self._round), EXAMINED_MAX)):
             if self._probe(self._draw(self._round), now):
                 return
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.state import overlay
 from gossip.state.membership import REFUTATION_MAX, Claim, Status
 from gossip.state.or_set import Epoch
@@ -25,16 +26,18 @@ from gossip.wire.fields import COUNTER_MAX, U64_MAX
 from gossip.wire.messages import CLAIMS_PER_MESSAGE_MAX, Ack, Compare, Heartbeat, Join, Members, Ping, PingRequest
 
 if TYPE_CHECKING:
-    from gossip.protocol.anti_entropy import Exchange
-    from gossip.protocol.failure_detector import Detector
-    from gossip.protocol.owner_sets import Content
+    from gossip.protocol.anti_entropy import AntiEntropy
+    from gossip.protocol.failure_detector import FailureDetector
+    from gossip.protocol.owner_sets import OwnerSets
     from gossip.protocol.replica_state import State
     from gossip.state.membership import Member
     from gossip.wire.messages import Message, Sender
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 CORRECTION_S: Final = 1.0
 """The minimum time between two corrections sent to a member. One more is allowed if the member has moved."""
-NAMESAKE_S: Final = 1.0
+DUPLICATE_PING_S: Final = 1.0
 """How long another node with this node's name has to respond to the ping."""
 FORGOTTEN_MAX: Final = 250
 """The most members forgotten in one step, which takes 1 ms."""
@@ -46,14 +49,14 @@ RENEWAL_S: Final = 1.0
 """The minimum time between new epochs, so that two nodes with the same name and address do not outbid each other."""
 
 
-class Encounters:
+class MemberRecords:
     """Applies received messages and records to the membership of one replica.
 
     The replica acts on four outputs and clears them. `sends` are messages to send, and `moved` are neighbours to
     resubscribe to. `successor` is a new epoch that this node must enter. `rival` is a running node with the same name.
     """
 
-    def __init__(self, state: State, content: Content, detector: Detector, exchange: Exchange) -> None:
+    def __init__(self, state: State, content: OwnerSets, detector: FailureDetector, exchange: AntiEntropy) -> None:
         self.sends: list[tuple[Member, Message]] = []
         self.moved: list[Member] = []
         self.successor: Epoch | None = None
@@ -64,9 +67,9 @@ class Encounters:
         self._hash = state.hash
         self._config = state.config
         self._rng = state.rng
-        self._content = content
+        self._owner_sets = content
         self._detector = detector
-        self._exchange = exchange
+        self._anti_entropy = exchange
         self._counters = state.counters
         self._duplicate: Member | None = None
         self._duplicate_due = inf
@@ -106,7 +109,7 @@ class Encounters:
         if sender.sequence:
             if other.sequence and sender.sequence > other.sequence + 1:
                 self._counters.gaps += 1
-                self._exchange.compare_with(sender.name, now + self._content.gaps.delay_s())
+                self._anti_entropy.compare_with(sender.name, now + self._owner_sets.gaps.delay_s())
             other.sequence = max(other.sequence, sender.sequence)
         return True
 
@@ -138,7 +141,7 @@ class Encounters:
             self._hash.touch(member.name)
             self._counters.downs += member.status is Status.DOWN
         if news or new_suspicion:
-            self._content.dissemination.claim(claim)
+            self._owner_sets.dissemination.claim(claim)
         if not news:
             return
         if before is None:
@@ -183,7 +186,7 @@ class Encounters:
             self._choose_next_epoch(own)
 
     def estranged(self, now: float) -> bool:
-        """Return whether this node was isolated for so long that it may know members that all others forgot (R3)."""
+        """Return whether this node was isolated long enough to know members that all others forgot (R3)."""
         return now - self._last_message_at > self._config.forget_s / 2
 
     @property
@@ -201,9 +204,9 @@ class Encounters:
 
         One call drops a limited number. Return the dropped members that were neighbours, and whether more are due.
         """
-        stale = [name for name in self._membership.dropped(now) if self._content.holds(name)]
+        stale = [name for name in self._membership.dropped(now) if self._owner_sets.holds(name)]
         for name in stale[:FORGOTTEN_MAX]:
-            self._content.forget(name)
+            self._owner_sets.forget(name)
         expired = list(self._membership.others) if self.estranged(now) else self._membership.expired(now)
         linked = [name for name in expired[:FORGOTTEN_MAX] if name in self._membership.linked]
         for name in linked:
@@ -213,9 +216,9 @@ class Encounters:
         return linked, max(len(stale), len(expired)) > FORGOTTEN_MAX
 
     def _forget(self, name: str) -> None:
-        self._content.forget(name)
+        self._owner_sets.forget(name)
         self._detector.forget(name)
-        self._exchange.forget(name)
+        self._anti_entropy.forget(name)
         self._membership.forget(name)
         self._hash.touch(name)
 
@@ -232,7 +235,7 @@ class Encounters:
         other.corrected_at = now
         self.sends.append((to, Members((Claim(record, self._detector.accuser(record)),))))
         if record.status is Status.DOWN:
-            self._exchange.compare_with(record.name, now)
+            self._anti_entropy.compare_with(record.name, now)
 
     def _refute(self, record: Member, now: float, source: str = "") -> None:
         """Handle a record of this node. If it outranks this node's own, refute it or check for a duplicate name."""
@@ -246,14 +249,14 @@ class Encounters:
                 self._detector.strained()
                 self._hash.touch(me.name)
                 refutation = Claim(self._membership.me)
-                self._content.dissemination.claim(refutation)
+                self._owner_sets.dissemination.claim(refutation)
                 if source in self._membership.others:
                     # A member that declared this node DOWN may have unsubscribed. In a small cluster, all may have.
                     self.sends.append((self._membership.others[source].member, Members((refutation,))))
         elif record.endpoints == me.endpoints:
             self._supersede(record, now)
         elif self._duplicate is None:
-            self._duplicate, self._duplicate_due = record, now + NAMESAKE_S
+            self._duplicate, self._duplicate_due = record, now + DUPLICATE_PING_S
             self.sends.append((record, Ping(me, 0)))
 
     def _supersede(self, former: Member, now: float) -> None:

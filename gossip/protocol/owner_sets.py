@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.protocol.dissemination import Dissemination
 from gossip.protocol.gaps import Gaps
 from gossip.state import overlay
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from gossip.state.cell import Cell
     from gossip.state.or_set import Delta, Epoch, Head
     from gossip.wire.messages import Standing
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 
 LATER_MAX: Final = 16
@@ -44,7 +47,7 @@ class _Rebase:
     later: list[Delta] = field(default_factory=list)
 
 
-class Content:
+class OwnerSets:
     """Replicates the other members' sets.
 
     `disputes` lists the sets whose audit hash contradicted their owner, with the version. The replica reports them to

@@ -14,13 +14,14 @@ from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from gossip.protocol.anti_entropy import Exchange
+from gossip import released
+from gossip.protocol.anti_entropy import AntiEntropy
 from gossip.protocol.comparison import StateHash
-from gossip.protocol.failure_detector import TICK_S_MIN, Detector
-from gossip.protocol.links import Listening
-from gossip.protocol.member_records import Encounters
+from gossip.protocol.failure_detector import TICK_S_MIN, FailureDetector
+from gossip.protocol.links import Links
+from gossip.protocol.member_records import MemberRecords
 from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
-from gossip.protocol.owner_sets import Content
+from gossip.protocol.owner_sets import OwnerSets
 from gossip.protocol.replica_state import State
 from gossip.protocol.ticks import next_tick
 from gossip.state.event_queue import EVENTS_MAX, EventQueue
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
     from gossip.counters import Counters
     from gossip.protocol.outputs import Output
     from gossip.wire.messages import Message
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 REVISE_S: Final = 0.5
 """How often the visibility of members is re-evaluated."""
@@ -67,7 +70,7 @@ SLOWDOWN_MAX: Final = 10.0
 """A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes deltas and runs anti-entropy n
 times less often, up to this limit. In a rollout all nodes add keys, and each publication is work for eight others.
 """
-TAUGHT_S: Final = 10.0
+JOINING_S: Final = 10.0
 """For this time after its start, a node does not forward the sets that it receives in parts, because the other members
 already have them. Joining then takes a sixth less time on its event loop (`python -m tests.benchmark.gossip_join`).
 """
@@ -105,16 +108,16 @@ class Replica:
         self.lookup = Lookup(self.membership, self.set)
         self._hash = StateHash(self.membership, self.set)
         state = State(config, self.membership, self.set, self.lookup, self._hash, counters, rng)
-        self._content = Content(state)
-        self.behind = self._content.gaps.behind
-        self._detector = Detector(config, self.membership, rng)
-        self._exchange = Exchange(state, self._detector)
-        self._encounters = Encounters(state, self._content, self._detector, self._exchange)
+        self._owner_sets = OwnerSets(state)
+        self.behind = self._owner_sets.gaps.behind
+        self._detector = FailureDetector(config, self.membership, rng)
+        self._anti_entropy = AntiEntropy(state, self._detector)
+        self._records = MemberRecords(state, self._owner_sets, self._detector, self._anti_entropy)
         self._outputs: list[Output] = []
         self._event_queues: tuple[EventQueue, ...] = ()  # a tuple, because a finalizer can unsubscribe at any time
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
-        self._listening = Listening(self.membership)
+        self._links = Links(self.membership)
         self._joining_until = self._flush_at = self._hold_s = self._heartbeat_at = self._visibility_at = (
             self._late_s
         ) = 0.0
@@ -132,10 +135,10 @@ class Replica:
         for _ in self.prepare():
             pass
         self._running = True
-        self._joining_until = now + TAUGHT_S
+        self._joining_until = now + JOINING_S
         self._flush_at = now
-        self._encounters.start(now)
-        self._exchange.sync_at = now + self._rng.uniform(0, self.config.sync_s)
+        self._records.start(now)
+        self._anti_entropy.sync_at = now + self._rng.uniform(0, self.config.sync_s)
         self._detector.start(now)
         self._enter_epoch(now)
         self._visibility_at = self._detector.check_at
@@ -175,7 +178,7 @@ class Replica:
         """Publish a LEFT record, unless the replica has already stopped. It does nothing after this call."""
         if not self._running:
             return []
-        while self._content.dissemination.pending:
+        while self._owner_sets.dissemination.pending:
             self._flush(now)
         self.membership.me = replace(self.me, status=Status.LEFT)
         self._hash.touch(self.me.name)
@@ -196,20 +199,20 @@ class Replica:
         """Handle a newly connected subscription: compare states with that member to get what was missed before."""
         if name in self.membership.linked and self._running:
             self.membership.connected(name, now)
-            self._exchange.compare_with(name, now)
+            self._anti_entropy.compare_with(name, now)
         return self._take(now)
 
     def receive(self, sender: Sender, message: Message, now: float) -> list[Output]:
         """Handle a received message."""
         if not self._running:
             return []
-        if self._encounters.estranged(now):
+        if self._records.estranged(now):
             self._advance(now)  # after a long sleep, forget all members first; the sender will send again
             if self.membership.others:
                 return self._take(now)
         if sender.name == self.me.name:
-            self._reply(self._encounters.meet_namesake(sender, message, now))
-        elif self._encounters.meet(sender, message, now):
+            self._reply(self._records.meet_namesake(sender, message, now))
+        elif self._records.meet(sender, message, now):
             self._handle(sender, message, now)
         elif isinstance(message, Join):
             # The sender lost its epoch file, and may be reachable only by a reply.
@@ -232,7 +235,7 @@ class Replica:
     @property
     def deadline(self) -> float:
         """The time at which `tick` has work to do."""
-        busy = not self.set.swept or self._content.rebasing or self._listening.busy
+        busy = not self.set.swept or self._owner_sets.rebasing or self._links.busy
         return 0.0 if busy and self._running else self._due()
 
     def subscribe(self, limit: int = EVENTS_MAX) -> EventQueue:
@@ -251,13 +254,13 @@ class Replica:
         self.set.check()
         self.lookup.check()
         self._hash.check()
-        self._exchange.check()
+        self._anti_entropy.check()
         assert self.set.at(self.me.name)[0] == self.me.epoch
         known = self.membership.others.keys()
         assert self.set.cells.keys() - known == {self.me.name}, "a set is held only of a member"
         for name, other in self.membership.others.items():
             assert self.set.at(name)[0] <= other.member.epoch, "no set is of an epoch that is not on record"
-        self._content.gaps.check(known)
+        self._owner_sets.gaps.check(known)
 
     # This node's own set and its epochs.
 
@@ -266,83 +269,83 @@ class Replica:
         self._outputs.append(SaveEpoch(self.me.epoch.counter))
         self.set.renew(self.me.epoch)
         self._hash.touch(self.me.name)
-        self._content.dissemination.forget(self.me.name)
+        self._owner_sets.dissemination.forget(self.me.name)
         self._send_heartbeat(now)
 
     def _changed(self, before: tuple[Epoch, int]) -> None:
         """Queue a change of this node's own set for publication."""
         self._hash.touch(self.me.name)
         if self._running:
-            self._content.dissemination.change(self.me.name, before)
+            self._owner_sets.dissemination.change(self.me.name, before)
 
     # Message handling.
 
     def _handle(self, sender: Sender, message: Message, now: float) -> None:  # noqa: C901, PLR0912 - a table
         match message:
             case Heartbeat(_, head):
-                self._content.consider(head, sender.name, now)
+                self._owner_sets.consider(head, sender.name, now)
             case Members(claims):
                 for claim in claims:
-                    self._encounters.learn(claim, now, source=sender.name)
+                    self._records.learn(claim, now, source=sender.name)
             case Heads(heads):
                 for head in heads:
-                    self._content.consider(head, sender.name, now)
+                    self._owner_sets.consider(head, sender.name, now)
             case Deltas(deltas):
                 for delta in deltas:
-                    self._content.apply(delta, sender.name, now)
+                    self._owner_sets.apply(delta, sender.name, now)
             case Join(member):
-                self._reply([self._encounters.welcome(member)])
+                self._reply([self._records.welcome(member)])
             case Ping(_, number):
                 self._reply([Ack(self.me, number)])
             case PingRequest():
                 self._detector.asked(message, now)
             case Ack(member):
-                self._encounters.learn(Claim(member), now)
+                self._records.learn(Claim(member), now)
                 self._detector.acknowledged(message)
-                self._encounters.hear(member.name, now)
+                self._records.hear(member.name, now)
             case Nack(number):
                 self._detector.refused(number)
             case Compare(_, fingerprint):
-                self._reply(self._exchange.compared(sender.name, fingerprint, now))
+                self._reply(self._anti_entropy.compared(sender.name, fingerprint, now))
             case Buckets(hashes):
                 self.counters.syncs += 1
-                self._reply(self._exchange.answered(sender.name, hashes, now))
+                self._reply(self._anti_entropy.answered(sender.name, hashes, now))
             case Busy():
-                self._exchange.refused(sender.name)
-                self._content.gaps.refused(sender.name, now)
+                self._anti_entropy.refused(sender.name)
+                self._owner_sets.gaps.refused(sender.name, now)
             case Versions(_, versions):
                 me = self.me.name
                 for shown in versions:
                     if shown.owner == me:
-                        self._encounters.shown(sender.name, shown.epoch, shown.version)
-                self._reply(self._exchange.asked(sender.name, message, now))
+                        self._records.shown(sender.name, shown.epoch, shown.version)
+                self._reply(self._anti_entropy.asked(sender.name, message, now))
             case Pull(have):
                 me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
                     if owner == me and (epoch, version) >= self.set.at(owner):
-                        self._encounters.shown(sender.name, epoch, version, disputed=True)
-                self._reply(self._exchange.pulled(sender.name, have, now))
+                        self._records.shown(sender.name, epoch, version, disputed=True)
+                self._reply(self._anti_entropy.pulled(sender.name, have, now))
             case Part():
                 self._take_part(sender.name, message, now)
             case More():
-                self._reply(self._exchange.more(sender.name, now))
+                self._reply(self._anti_entropy.more(sender.name, now))
 
     def _take_part(self, source: str, part: Part, now: float) -> None:
-        taken = self._exchange.part(source, part, now)
+        taken = self._anti_entropy.part(source, part, now)
         if taken is None:
             self.counters.dropped["part"] += 1
             return
         for claim in part.claims:
-            self._encounters.learn(claim, now, source=source)
+            self._records.learn(claim, now, source=source)
         for delta in part.deltas:
-            self._content.apply(delta, source, now)
+            self._owner_sets.apply(delta, source, now)
         cells, answer = taken
         for owner, cell in cells:
-            self._content.install(owner, cell)
+            self._owner_sets.install(owner, cell)
         if now < self._joining_until:
             small = [owner for owner, cell in cells if len(cell.sequences) < AWAITED_KEYS]
             for owner in (*(delta.owner for delta in part.deltas), *small):
-                self._content.dissemination.forget(owner)
+                self._owner_sets.dissemination.forget(owner)
         self._reply(answer)
 
     # Timers.
@@ -350,7 +353,7 @@ class Replica:
     def _advance(self, now: float) -> None:
         pause_s = now - self._due()
         self._late_s += (min(max(pause_s, 0.0), PAUSE_S) - self._late_s) / 4
-        self._exchange.slowdown = min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
+        self._anti_entropy.slowdown = min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
         if pause_s > PAUSE_S:
             self.membership.excuse(pause_s, now)
             self._detector.excuse(pause_s)
@@ -360,10 +363,10 @@ class Replica:
             self._send_heartbeat(now)
         if visibility_due:
             self._update_visibility(now)
-        self._outputs.extend(self._listening.tick(now))
-        self._encounters.tick(now)
+        self._outputs.extend(self._links.tick(now))
+        self._records.tick(now)
         self._detector.tick(now)
-        self._exchange.tick(now, now + REVISE_S / 2 if visibility_due else now)
+        self._anti_entropy.tick(now, now + REVISE_S / 2 if visibility_due else now)
         self._pull(now)
         self.set.sweep()
 
@@ -373,11 +376,11 @@ class Replica:
         return min(
             self._heartbeat_at,
             self._visibility_at,
-            self._listening.due_at,
-            self._exchange.sync_at,
-            self._encounters.deadline,
+            self._links.due_at,
+            self._anti_entropy.sync_at,
+            self._records.deadline,
             self._detector.deadline,
-            self._content.gaps.deadline,
+            self._owner_sets.gaps.deadline,
             self._publish_at(),
         )
 
@@ -385,15 +388,15 @@ class Replica:
         self._visibility_at = now
         if self.membership.revise(now + TICK_S_MIN):
             return  # more members are due, so continue in the next tick
-        unlinked, more = self._encounters.forget(now)
+        unlinked, more = self._records.forget(now)
         check_at = self._detector.check_at  # at most `now`, unless the detector has already rescheduled it
         self._visibility_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
         self._outputs.extend(map(Unlink, unlinked))
         self._outputs.extend(Link(member) for member in self.membership.relink(now))
 
     def _pull(self, now: float) -> None:
-        receiving = self._exchange.incoming is not None
-        due = self._content.gaps.due(self.set, self.membership.others, now, receiving=receiving)
+        receiving = self._anti_entropy.incoming is not None
+        due = self._owner_sets.gaps.due(self.set, self.membership.others, now, receiving=receiving)
         for source, have in due.items():
             self.counters.pulls += 1
             self._send(self.membership.others[source].member, Pull(tuple(have)))
@@ -401,14 +404,14 @@ class Replica:
     # Sending.
 
     def _flush(self, now: float) -> None:
-        for message in self._content.dissemination.take():
+        for message in self._owner_sets.dissemination.take():
             self._publish(message)
-        pause_s = self._content.dissemination.pause_s(self.config.coalesce_s)
-        self._flush_at, self._hold_s = now + pause_s, (self._exchange.slowdown - 1) * pause_s
+        pause_s = self._owner_sets.dissemination.pause_s(self.config.coalesce_s)
+        self._flush_at, self._hold_s = now + pause_s, (self._anti_entropy.slowdown - 1) * pause_s
 
     def _publish_at(self) -> float:
         """Return when to publish next. Lack of CPU delays only deltas, because a late refutation would be fatal."""
-        dissemination = self._content.dissemination
+        dissemination = self._owner_sets.dissemination
         if not dissemination.pending:
             return inf
         return self._flush_at + (0.0 if dissemination.has_claims else self._hold_s)
@@ -425,12 +428,12 @@ class Replica:
 
     def _publish(self, message: Message) -> None:
         self._sequence += 1
-        sender = Sender(self.me.name, self.me.epoch, self._sequence, self._listening.protocol)
+        sender = Sender(self.me.name, self.me.epoch, self._sequence, self._links.protocol)
         self._outputs.append(Publish(sender, message))
 
     def sender(self) -> Sender:
         """Return this node's sender header for a message to a single member."""
-        return Sender(self.me.name, self.me.epoch, 0, self._listening.protocol)
+        return Sender(self.me.name, self.me.epoch, 0, self._links.protocol)
 
     def _take(self, now: float) -> list[Output]:
         """Collect the outputs of all parts, and return them."""
@@ -451,27 +454,27 @@ class Replica:
         claims, self._detector.claims = self._detector.claims, []
         for claim in claims:
             self.counters.suspicions += claim.member.status is Status.SUSPECT
-            self._encounters.learn(claim, now, witnessed=True)
-        if (epoch := self._encounters.successor) is not None:
-            self._encounters.successor = None
+            self._records.learn(claim, now, witnessed=True)
+        if (epoch := self._records.successor) is not None:
+            self._records.successor = None
             self.membership.me = replace(self.me, epoch=epoch, refutation=0)
             self._enter_epoch(now)
-        if (rival := self._encounters.rival) is not None:
+        if (rival := self._records.rival) is not None:
             self._running = False
             self._outputs.append(Conflict(rival))
             return
-        self._outputs.extend(self._listening.settle(now))
-        self._content.work(now)
+        self._outputs.extend(self._links.settle(now))
+        self._owner_sets.work(now)
         if self.membership.changed:
             self._report_changed_members()
         if now >= self._publish_at():
             self._flush(now)
-        moved, self._encounters.moved = self._encounters.moved, []
+        moved, self._records.moved = self._records.moved, []
         self._outputs.extend(map(Link, moved))
-        disputes, self._content.disputes = self._content.disputes, []
+        disputes, self._owner_sets.disputes = self._owner_sets.disputes, []
         for standing in disputes:  # a pull from the owner's current version reports the dispute
             self._send(self.membership.others[standing[0]].member, Pull((standing,)))
-        for part in (self._encounters, self._detector, self._exchange):
+        for part in (self._records, self._detector, self._anti_entropy):
             sends, part.sends = part.sends, []
             for to, message in sends:
                 self._send(to, message)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from gossip.state.membership import Visibility
 
 if TYPE_CHECKING:
-    from gossip.state.membership import Member, Membership, Other
+    from gossip.state.membership import KnownMember, Member, Membership
     from gossip.state.or_set import ORSet
 
 RANKS: Final = 3
@@ -100,7 +100,7 @@ class Lookup:
                 self._ranks[number][cell.slot] = other.member
                 self._sizes[number] += 1
 
-    def _list(self, name: str, other: Other | None) -> None:
+    def _list(self, name: str, other: KnownMember | None) -> None:
         before = self._visible.get(name, Visibility.HIDDEN)
         after = Visibility.HIDDEN if other is None else other.visibility
         if before is after:
@@ -112,7 +112,7 @@ class Lookup:
             insort(self._listed[after], name)
             self._visible[name] = after
 
-    def _rank(self, other: Other) -> int:
+    def _rank(self, other: KnownMember) -> int:
         if other.visibility is Visibility.LAST:
             return 2
         return 0 if other.member.zone == self._membership.me.zone else 1

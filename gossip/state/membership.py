@@ -41,6 +41,7 @@ from itertools import takewhile
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from gossip import released
 from gossip.config import OTHER_ADDRESS
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 
     from gossip.config import Config
     from gossip.state.or_set import Epoch
+else:
+    __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 PROTOCOL: Final = 1
 """The protocol version of this release. A replica also understands the previous version, if there is one."""
@@ -68,13 +71,14 @@ MASS_MEMBERS_MIN: Final = 3
 minimum keeps one failure among two or three members from counting.
 """
 MASS_GRACE_S: Final = 60.0
-JUDGED_MAX: Final = 1000
+HIDDEN_AT_ONCE_MAX: Final = 1000
 """The most members hidden in one step, which takes 1 to 2 ms."""
-DENIALS: Final = 3
-DENIED_S: Final = 45.0
-"""A member that refutes `DENIALS` suspicions, each within `DENIED_S` of the previous one, can send but not receive, for
-example behind a firewall. It is ranked last until `DENIED_S` after its last refutation, so it recovers within a minute.
-The time exceeds the 40 s that an unhealthy prober can take to suspect it again (see `failure_detector.UNREACHABLE_S`).
+REFUTATIONS_MIN: Final = 3
+REFUTATION_WINDOW_S: Final = 45.0
+"""A member that refutes `REFUTATIONS_MIN` suspicions, each within `REFUTATION_WINDOW_S` of the previous one, can send
+but not receive, for example behind a firewall. It is ranked last until `REFUTATION_WINDOW_S` after its last refutation,
+so it recovers within a minute. The time exceeds the 40 s that an unhealthy prober can take to suspect it again (see
+`failure_detector.UNREACHABLE_S`).
 """
 DROP_S: Final = 600.0
 """How long the keys of a gone member are kept. If it returns within this time, it need not send them again."""
@@ -154,7 +158,7 @@ class Claim:
 
 
 @dataclass(slots=True)
-class Other:
+class KnownMember:
     """Another member's record, with this replica's local state about it.
 
     - `heard_at`: when it last sent a message, or a new incarnation of it was learned.
@@ -198,14 +202,14 @@ class Membership:
             attributes=dict(config.attributes),
             server_key=config.curve_keys()[0].public if config.secret else b"",
         )
-        self.others: dict[str, Other] = {}
-        self.gone: dict[str, Other] = {}
+        self.others: dict[str, KnownMember] = {}
+        self.gone: dict[str, KnownMember] = {}
         """The members that are DOWN or LEFT, in the order in which they became so."""
-        self.linked: dict[str, Other] = {}
+        self.linked: dict[str, KnownMember] = {}
         """The neighbours, which are the members that this replica subscribes to."""
-        self._in_grace: dict[str, Other] = {}
+        self._in_grace: dict[str, KnownMember] = {}
         """The members that are gone but not hidden yet."""
-        self._refuting: dict[str, Other] = {}
+        self._refuting: dict[str, KnownMember] = {}
         """The members that recently refuted a suspicion."""
         self.changed: dict[str, None] = {}
         self.reshaped = False
@@ -226,7 +230,7 @@ class Membership:
         if other is None:
             if member.status >= Status.DOWN or len(self.others) + 1 >= MEMBERS_MAX:
                 return False
-            other = self.others[member.name] = Other(member, now)
+            other = self.others[member.name] = KnownMember(member, now)
             self.reshaped = True
         elif member.rank <= other.member.rank:
             return False
@@ -239,7 +243,7 @@ class Membership:
             if member.epoch != before.epoch:
                 other.sequence = other.denials = 0
             elif member.refutation > before.refutation:
-                other.denials = other.denials + 1 if now - other.denied_at <= DENIED_S else 1
+                other.denials = other.denials + 1 if now - other.denied_at <= REFUTATION_WINDOW_S else 1
                 other.denied_at = now
                 self._refuting[member.name] = other
             if member.protocol != before.protocol:
@@ -294,21 +298,21 @@ class Membership:
         for other in self.linked.values():
             self._update_visibility(other, now)
         for name, other in list(self._refuting.items()):
-            if now - other.denied_at > DENIED_S:
+            if now - other.denied_at > REFUTATION_WINDOW_S:
                 del self._refuting[name]
                 self._update_visibility(other, now)
         due = [other for other in self._in_grace.values() if now >= other.hidden_at]
-        for other in due[:JUDGED_MAX]:
+        for other in due[:HIDDEN_AT_ONCE_MAX]:
             self._update_visibility(other, now)
-        return len(due) > JUDGED_MAX
+        return len(due) > HIDDEN_AT_ONCE_MAX
 
-    def silent(self, other: Other, now: float) -> bool:
+    def silent(self, other: KnownMember, now: float) -> bool:
         """Return whether a neighbour is disconnected, or its heartbeat is overdue."""
         return other.disconnected or now - other.heard_at > self._silence_s
 
-    def unreachable(self, other: Other, now: float) -> bool:
+    def unreachable(self, other: KnownMember, now: float) -> bool:
         """Return whether a member keeps refuting suspicions, which means that it can send but not receive."""
-        return other.denials >= DENIALS and now - other.denied_at <= DENIED_S
+        return other.denials >= REFUTATIONS_MIN and now - other.denied_at <= REFUTATION_WINDOW_S
 
     def relink(self, now: float) -> list[Member]:
         """Return the unresponsive neighbours whose subscription should be reopened now."""
@@ -393,7 +397,7 @@ class Membership:
         """Return the names of the members that have been gone for at least `duration_s`."""
         return [name for name, _ in takewhile(lambda item: now - item[1].gone_at >= duration_s, self.gone.items())]
 
-    def _update_gone(self, other: Other, now: float) -> None:
+    def _update_gone(self, other: KnownMember, now: float) -> None:
         """Update `gone` after a member became DOWN or LEFT, or came back."""
         self.reshaped = True
         if other.member.status >= Status.DOWN:
@@ -404,7 +408,7 @@ class Membership:
             del self.gone[other.member.name]
             self._failed_at.pop(other.member.name, None)
 
-    def _record_failure(self, other: Other, now: float, certain_at: float) -> float:
+    def _record_failure(self, other: KnownMember, now: float, certain_at: float) -> float:
         """Record that a member went DOWN, and return when to hide it. A mass failure extends the grace period."""
         self._failed_at.pop(other.member.name, None)
         self._failed_at[other.member.name] = now
@@ -423,7 +427,7 @@ class Membership:
                     self._update_visibility(earlier, now)
         return now + MASS_GRACE_S
 
-    def _update_visibility(self, other: Other, now: float) -> None:
+    def _update_visibility(self, other: KnownMember, now: float) -> None:
         before, other.visibility = other.visibility, self._visibility(other, now)
         if before is not other.visibility:
             self.changed[other.member.name] = None
@@ -432,7 +436,7 @@ class Membership:
         elif self._in_grace:
             self._in_grace.pop(other.member.name, None)
 
-    def _visibility(self, other: Other, now: float) -> Visibility:
+    def _visibility(self, other: KnownMember, now: float) -> Visibility:
         status = other.member.status
         if status is Status.LEFT or (status is Status.DOWN and now >= other.hidden_at):
             return Visibility.HIDDEN

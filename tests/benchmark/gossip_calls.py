@@ -214,8 +214,8 @@ def acquainted(count: int) -> tuple[Replica, list[Member]]:
 
 def differing(replica: Replica, other: Member, now: float) -> Versions:
     """Let one compare its state with another's that has nothing in common with it; what it asks."""
-    replica._exchange.incoming = None
-    replica._exchange._asked[other.name] = now + 1.0
+    replica._anti_entropy.incoming = None
+    replica._anti_entropy._asked[other.name] = now + 1.0
     [asked] = [
         message
         for message in replies(hear(replica, other, Buckets(tuple(range(1, BUCKETS + 1))), now))
@@ -225,7 +225,7 @@ def differing(replica: Replica, other: Member, now: float) -> Versions:
 
 
 def hear(replica: Replica, member: Member, message: Message, now: float) -> list[Output]:
-    replica._exchange._served.clear()
+    replica._anti_entropy._served.clear()
     return replica.receive(Sender(member.name, member.epoch), message, now)
 
 

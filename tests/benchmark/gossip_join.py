@@ -88,7 +88,7 @@ async def join(ports: list[int], pairs: int) -> None:
         async with stalls() as joining, asyncio.timeout(JOIN_S_MAX):
             while node.gauges().pairs < pairs:
                 assert not run.done(), run
-                exchange = node._replica._exchange
+                exchange = node._replica._anti_entropy
                 if exchange.incoming is None:
                     exchange.compare_with("holder", node._now())
                 await asyncio.sleep(0.05)

@@ -11,7 +11,7 @@ import pytest
 
 from gossip.simulated_network import Port
 from gossip.simulation import Faults, Simulation
-from gossip.state.membership import DENIALS, GRACE_S, MASS_GRACE_S, Claim, Status, Visibility
+from gossip.state.membership import GRACE_S, MASS_GRACE_S, REFUTATIONS_MIN, Claim, Status, Visibility
 from gossip.state.or_set import Epoch
 from tests.repetitions import first_in_ci
 
@@ -225,7 +225,7 @@ def test_a_stale_record_of_a_forgotten_member_is_detected_like_a_failure() -> No
     """R4: the record of an unknown member is accepted, and that member is probed first."""
     cluster = acquainted(12)
     ghost = replace(cluster.replica("node000").me, name="ghost", epoch=Epoch(1, 1), publish_port=1, router_port=2)
-    cluster.replica("node000")._encounters.learn(Claim(ghost), cluster.hosts["node000"].clock(cluster.now))
+    cluster.replica("node000")._records.learn(Claim(ghost), cluster.hosts["node000"].clock(cluster.now))
     cluster.run(1.5)
     assert set(cluster.views("ghost")) == {Visibility.NORMAL}
     cluster.run(POWER_LOSS_S)
@@ -292,7 +292,7 @@ def test_a_member_that_becomes_reachable_right_after_a_refutation_recovers_withi
     cluster = acquainted(size)
     shut = f"node{size - 1:03}"
     cluster.close(cluster.running(), shut, list(Port))
-    while cluster.replica(shut).counters.refutations < DENIALS:
+    while cluster.replica(shut).counters.refutations < REFUTATIONS_MIN:
         cluster.run(0.1)
     cluster.open()
     cluster.run(RESTORED_S)

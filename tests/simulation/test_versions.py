@@ -49,7 +49,7 @@ def fixture_mixed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
         replica = Replica(*arguments, **options)  # type: ignore[arg-type]
         if replica.me.name in cluster.newer:
             replica.membership.me = replace(replica.me, protocol=NEXT)
-            replica._listening.protocol = replica.membership.protocol()
+            replica._links.protocol = replica.membership.protocol()
         return replica
 
     monkeypatch.setattr("gossip.simulation.Replica", create)

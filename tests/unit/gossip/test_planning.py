@@ -13,7 +13,7 @@ from gossip.errors import ConfigError
 from gossip.planning import Death, Partition, Pause, Report, Scenario, begin, to_svg, to_text
 from gossip.planning.estimate import estimate
 from gossip.planning.full import FullRun
-from gossip.planning.record import Fate, Record, Scar
+from gossip.planning.record import DeathOutcome, PartitionOutcome, Record
 from gossip.planning.reduced import ReducedRun
 from gossip.planning.report import quantile
 from gossip.planning.sizes import Sizes
@@ -98,9 +98,9 @@ def sample_report() -> Report:
     partition = Partition(1.0, 1.0, 0.5)
     scenario = Scenario(nodes=4, rollout_at_s=2.0, rollout_for_s=1.0, deaths=(death,), partitions=(partition,))
     record = Record(scenario, "full")
-    outcome = Fate(death, ["a", "b"], seen={"a": None, "b": None})
+    outcome = DeathOutcome(death, ["a", "b"], seen={"a": None, "b": None})
     record.fates.append(outcome)
-    record.scars.append(Scar(partition))
+    record.scars.append(PartitionOutcome(partition))
     quiet, rolling = Change(0.5), Change(2.5)
     quiet.latencies.extend([0.001, 0.003])
     rolling.latencies.append(0.2)
@@ -141,8 +141,8 @@ def test_a_report_contains_the_recorded_measurements() -> None:
 def test_an_event_that_did_not_happen_before_the_end_has_no_time() -> None:
     death = Death(1.0, 1)
     record = Record(Scenario(deaths=(death,), partitions=(Partition(1.0, 5.0, 0.5),)), "full")
-    record.fates.append(Fate(death, ["a"], seen={"a": None}))
-    record.scars.append(Scar(record.scenario.partitions[0]))
+    record.fates.append(DeathOutcome(death, ["a"], seen={"a": None}))
+    record.scars.append(PartitionOutcome(record.scenario.partitions[0]))
     report = record.report([], [])
     assert report.detections[0].hidden_everywhere_s is None
     assert report.healings[0].healed_s is None
@@ -153,7 +153,7 @@ def test_an_event_that_did_not_happen_before_the_end_has_no_time() -> None:
 
 def test_a_partition_heals_when_no_member_is_hidden_and_much_later_failures_do_not_count() -> None:
     record = Record(Scenario(partitions=(Partition(1.0, 1.0, 0.5),)), "full")
-    record.scars.append(Scar(record.scenario.partitions[0]))
+    record.scars.append(PartitionOutcome(record.scenario.partitions[0]))
     for elapsed_s, pairs in ((1.5, 0), (2.0, 0), (4.0, 3), (5.0, 0), (16.0, 0), (18.0, 9), (19.0, 0)):
         record.elapsed_s = elapsed_s
         record.hidden(pairs, pairs)

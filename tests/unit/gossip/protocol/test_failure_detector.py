@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from gossip.config import Config
-from gossip.protocol.failure_detector import DRAWN_MAX, HEALTH_WORST, RELAYS_MAX, TICK_S_MIN, Detector
+from gossip.protocol.failure_detector import DRAWN_MAX, HEALTH_WORST, RELAYS_MAX, TICK_S_MIN, FailureDetector
 from gossip.state.membership import Claim, Member, Membership, Status
 from gossip.state.or_set import Epoch
 from gossip.wire.messages import Ack, Nack, Ping, PingRequest
@@ -26,7 +26,7 @@ class Bench:
 
     def __init__(self, linked: int, known: int = 0) -> None:
         self.membership = Membership(Config("me"), EPOCH)
-        self.detector = Detector(Config("me"), self.membership, random.Random(1))
+        self.detector = FailureDetector(Config("me"), self.membership, random.Random(1))
         self.members = [Member(f"member{n}", EPOCH, "192.0.2.1", 1, n + 1) for n in range(linked + known)]
         for member in self.members:
             self.membership.learn(member, 0.0)

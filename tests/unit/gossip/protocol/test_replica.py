@@ -13,7 +13,7 @@ from gossip.config import Config
 from gossip.counters import Counters
 from gossip.protocol import member_records
 from gossip.protocol.anti_entropy import AGAIN_S, SERVED_MAX
-from gossip.protocol.comparison import TOLD_MAX
+from gossip.protocol.comparison import LISTED_MAX
 from gossip.protocol.dissemination import AT_ONCE_MAX, PUBLISHED_BYTES_MAX
 from gossip.protocol.outputs import Conflict, Link, Output, Publish, Reply, SaveEpoch, Send, Unlink
 from gossip.protocol.replica import Replica
@@ -377,8 +377,8 @@ def test_a_replica_that_is_behind_receives_the_missing_state_in_parts() -> None:
 
 def test_many_differences_are_repaired_over_several_rounds() -> None:
     ann, ben = pair()
-    many = [replace(CYD, name=f"member{number}") for number in range(2 * TOLD_MAX)]
-    elsewhere = [replace(CYD, name=f"other{number}") for number in range(2 * TOLD_MAX)]
+    many = [replace(CYD, name=f"member{number}") for number in range(2 * LISTED_MAX)]
+    elsewhere = [replace(CYD, name=f"other{number}") for number in range(2 * LISTED_MAX)]
     for replica, members in ((ann, elsewhere), (ben, many)):
         for start in range(0, len(members), 100):
             batch = members[start : start + 100]
@@ -386,12 +386,12 @@ def test_many_differences_are_repaired_over_several_rounds() -> None:
     rounds: list[Versions] = []
     for turn in range(20):
         now = 2.5 + turn / 5
-        ann._exchange.compare_with("ben", now)
+        ann._anti_entropy.compare_with("ben", now)
         questions = [message for name, message in sent(ann.tick(now)) if name == "ben"]
         rounds += [m for question in questions for m in exchange(ann, ben, question, now) if isinstance(m, Versions)]
     assert {member.name for member in many} <= ann.membership.others.keys()
     assert len(rounds) > 2
-    assert all(len(message.versions) < TOLD_MAX + 100 for message in rounds)
+    assert all(len(message.versions) < LISTED_MAX + 100 for message in rounds)
 
 
 def test_a_responder_that_is_behind_starts_its_own_round() -> None:
@@ -407,7 +407,7 @@ def test_the_same_member_is_not_compared_with_again_at_once() -> None:
     asked: list[Message] = []
     for _ in range(2):
         deliver(ann, Busy(), 2.5, member=ben.me)
-        ann._exchange.compare_with("ben", 2.5)
+        ann._anti_entropy.compare_with("ben", 2.5)
         asked += [message for _, message in sent(ann.tick(2.5))]
     assert list(map(type, asked)) == [Compare]
     assert isinstance(asks(ann, 2.5 + AGAIN_S), Compare)

@@ -243,7 +243,7 @@ def test_heartbeats_missed_during_a_pause_of_this_process_are_not_counted() -> N
 def test_many_members_that_are_due_to_be_hidden_are_hidden_in_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(membership, "JUDGED_MAX", 2)
+    monkeypatch.setattr(membership, "HIDDEN_AT_ONCE_MAX", 2)
     members = some_members(5)
     known = knowing(*members)
     for member in members:
