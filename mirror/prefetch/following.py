@@ -12,6 +12,7 @@ import time
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
+from gossip import NotRunningError
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, parse_image_name
 from mirror.core.ticks import to_tick
@@ -148,7 +149,12 @@ class Following:
                 if download is Download.TOO_LARGE:
                     until = self._clock() + HOLDER_S_MAX
                 ask_at, pause_s = self._clock() + pause_s, min(2 * pause_s, ASK_S_MAX)
-            await asyncio.sleep(HOLDER_LOOK_S)
+            try:
+                await self._node.wait_for_holder(key, HOLDER_LOOK_S)
+            except TimeoutError:
+                continue
+            except NotRunningError:
+                return
 
     def _covers(self, use: Use) -> bool:
         if not (patterns := self._repositories()):

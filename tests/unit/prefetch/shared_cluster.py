@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -55,6 +56,12 @@ class SharedNode:
 
     def ranked_last(self, _name: str) -> bool:
         return False
+
+    async def wait_for_holder(self, key: bytes, timeout_s: float) -> list[Member]:
+        await asyncio.sleep(timeout_s)
+        if not self.holders(key):
+            raise TimeoutError
+        return self.holders(key)
 
     def holders(self, key: bytes, limit: int = 64) -> list[Member]:
         return [each.me for each in self._others() if key in each.keys][:limit]
