@@ -29,11 +29,12 @@ from mirror.core.oci import Digest, Kind
 from mirror.upstream.error_responses import is_caused_by
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from mirror.ci.proofs import Proofs
     from mirror.core.content.source import Content, Request, Source
-    from mirror.core.oci import Descriptor, Reference, Repository, Tag
+    from mirror.core.oci import Descriptor, Reference, Repository
+    from mirror.pull.tag_resolution import LogIn
     from mirror.upstream.source import Attesting
 
 RENEWAL_S_MAX: Final = 1.0
@@ -45,30 +46,28 @@ _NOT_PUBLIC: Final = "the registry does not serve this to anonymous clients; pul
 
 
 class PublicSource:
-    """A `Source` for untrusted clients. `objects` serves digests, and `tags` resolves tags.
+    """A `Source` for untrusted clients. `objects` serves digests, and `resolve_tag` is `Admission.resolve_for_jobs`.
 
-    `allows` says whether the operator's settings let this port serve a name. `last_known` returns what a tag means
-    while its registry is unavailable. `clock` is in seconds of Unix time. `anonymous` shares tokens with downloads.
+    `allows` says whether the operator's settings let this port serve a name. `clock` is in seconds of Unix time.
+    `anonymous` shares tokens with downloads.
     """
 
     def __init__(
         self,
         objects: Source,
-        tags: Source,
+        resolve_tag: Callable[[Request, LogIn], Awaitable[Descriptor]],
         registries: Attesting,
         proofs: Proofs,
         *,
         anonymous: Tokens | None = None,
         allows: Callable[[Repository, Reference], bool],
-        last_known: Callable[[Repository, Tag], Digest | None],
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._objects = objects
-        self._tags = tags
+        self._resolve_tag = resolve_tag
         self._registries = registries
         self._proofs = proofs
         self._allows = allows
-        self._last_known = last_known
         self._clock = clock
         self._anonymous = anonymous or Tokens(
             lambda repository, challenge, _: registries.token_for_anybody(repository.registry, challenge)
@@ -108,12 +107,7 @@ class PublicSource:
     async def _digest(self, request: Request) -> Digest:
         if isinstance(request.reference, Digest):
             return request.reference
-        try:
-            return (await self._anonymous.ask(self._tags.resolve, request)).digest
-        except UnavailableError:  # `tags` gives up if only the token server is down, or if the registry is protected
-            if (digest := self._last_known(request.repository, request.reference)) is None:
-                raise
-            return digest
+        return (await self._resolve_tag(request, self._anonymous.ask)).digest
 
     async def _require_proof(self, request: Request) -> None:
         age_days = self._proofs.age_days(request, self._clock())

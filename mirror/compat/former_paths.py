@@ -386,6 +386,7 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.upstream.{name}": f"mirror.upstream.refusals.{name}"
         for name in ("REFUSAL_BYTES_MAX", "RELAYED_HEADERS", "RETRY_S", "RETRY_S_MAX")
     },
+    "mirror.access.tags.BUDGET_S": "mirror.upstream.health.WAIT_S",
     "mirror.upstream.connecting.Connector": "mirror.retired.registry_connection.Connector",
     "mirror.upload_slots.RAISE_S": "mirror.peers.upload_slots.WAIT_S",
     "mirror.upstream.REDIRECTS_MAX": "mirror.upstream.client.REDIRECTS_MAX",

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Reference, Repository
     from mirror.pull.authorization import Authorization
     from mirror.pull.policy import Policy
-    from mirror.pull.tag_resolution import Tags
+    from mirror.pull.tag_resolution import LogIn, Tags
 
 log = logging.getLogger("mirror.admission")
 
@@ -70,6 +70,11 @@ class Admission:
                 return descriptor
             await self._authorization.check(request)
             return await self._pull.resolve(request)
+
+    async def resolve_for_jobs(self, request: Request, log_in: LogIn) -> Descriptor:
+        """Resolve a tag with a job agent's anonymous token. The caller has to prove that the image is public."""
+        with self._passing(request):
+            return await self._tags.resolve(request, log_in)
 
     async def open(self, request: Request) -> Content:
         """Open an object."""

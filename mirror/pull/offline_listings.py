@@ -19,7 +19,6 @@ import orjson
 from mirror.core.content.listings import TAGS_MAX, Listing  # noqa: F401 (a released name)
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import OCI_INDEX, Tag, manifest_media_type
-from mirror.pull.outages.detection import SlowError
 from mirror.pull.policy import is_loopback
 
 if TYPE_CHECKING:
@@ -83,10 +82,9 @@ class KnownLists:
         try:
             async with asyncio.timeout(ASKED_S_MAX):
                 return await self._registries.list(request)
-        except TimeoutError:
-            failure: UnavailableError = SlowError(
-                f"{request.repository.registry} did not answer within {ASKED_S_MAX:g} s"
-            )
+        except TimeoutError as error:
+            failure = UnavailableError(f"{request.repository.registry} did not answer within {ASKED_S_MAX:g} s")
+            failure.__cause__ = error
         except UnavailableError as error:
             failure = error
         if not self._authorization.admits_unasked(request.repository, request.authorization, failure):

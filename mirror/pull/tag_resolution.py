@@ -3,16 +3,15 @@
 The policy says who resolves it (`mirror.pull.policy.Tags`). Usually the agent asks the registry with the client's own
 credentials, and all nodes learn the answer. With `cluster` they use that answer until its TTL is over.
 
-The agent serves the last known image (`mirror.p2p.cluster.tag_precedence`) in three cases:
+Only `Tags._serve_last_known` serves a tag's last known image (`mirror.p2p.cluster.tag_precedence`) in place of an
+answer. It needs the evidence of the pull's own requests (`mirror.pull.outages.verdict`) for one of these cases:
 
-- The registry is down for the runtime too (`mirror.pull.outages.detection`). For a protected registry, the client must
-  be authorized.
-- Its token server is down, or it refuses the client and the rule is `refused = "keep"`
-  (`mirror.pull.outages.token_servers`).
+- The registry or its token server is down for the runtime too. For a protected registry, the client must be authorized.
+- The registry refuses the client, and the rule is `refused = "keep"` (`mirror.pull.outages.token_servers`).
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
 
 Nodes ask a registry together, unless it is protected (`mirror.p2p.coordination.tag_lookups`). On one node, clients with
-the same question and credentials share one request, unless the tag was invalidated in between. A loopback name means
+the same request and credentials share it for a second, unless the tag was invalidated in between. A loopback name means
 another registry on each machine, so only that registry resolves its tags.
 """
 
@@ -21,41 +20,39 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from mirror.core.content.signature_lookups import is_signature_lookup
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Tag
-from mirror.p2p.coordination.tag_lookups import KNOWN_HOLD_S, Meaning
-from mirror.pull.outages.detection import SlowError
-from mirror.pull.outages.verdict import Verdict
-from mirror.pull.outages.waiting import SILENT_BUDGET_S, Recent, wait_awake
-from mirror.pull.policy import Deleted, is_loopback
+from mirror.p2p.coordination.tag_lookups import Meaning
+from mirror.pull.outages.detection import Outages, UnansweredError
+from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
+from mirror.pull.outages.waiting import SharedRequests
+from mirror.pull.policy import Deleted, Refused, is_loopback
 from mirror.pull.policy import Tags as Rule
-from mirror.upstream.error_responses import InconclusiveError
+from mirror.upstream.error_responses import is_caused_by
+from mirror.upstream.health import WAIT_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
+    from typing import Any
 
     from mirror.core.content.source import Request, Source
     from mirror.core.oci import Repository
     from mirror.p2p.cluster.keys import Known
     from mirror.pull.authorization import Authorization
-    from mirror.pull.outages.checks import Check
-    from mirror.pull.outages.detection import Outages
-    from mirror.pull.outages.token_servers import Attempt, TokenServers
+    from mirror.pull.outages.token_servers import TokenServers
     from mirror.pull.policy import Policy
+
+    LogIn = Callable[[Callable[[Request], Awaitable[Descriptor]], Request], Coroutine[Any, Any, Descriptor]]
+    """Sends a request, and answers the registry's challenge with an anonymous token."""
 
 log = logging.getLogger("mirror.tags")
 
-BUDGET_S: Final = 5.0
-"""How long a pull waits for the registry if the cluster knows the tag. A later answer is kept for the next client. More
-makes pulls wait longer during an outage. Less serves old images while the registry is slow."""
-
 RENEWAL_S: Final = 60.0
 """An unchanged answer is gossiped again after this time. Less costs all nodes more messages."""
-
-_Question = tuple["Repository", "Tag", str, "str | None", int]
 
 
 class Together(Protocol):
@@ -108,7 +105,7 @@ class Tags:
 
     `objects` describes manifests, and `remember` gets the registry's answers. `copies` counts the nodes that can serve
     an image, and `kept` is called with the registry whenever a deleted tag is served. `shows` returns whether a client
-    can see the repository of a deleted tag and its last image. Without `outages`, every failure counts as an outage.
+    can see the repository of a deleted tag and its last image. Without `outages` there are no probes.
     `served_in_outage` is called with the registry whenever a last known image is served.
     """
 
@@ -132,7 +129,7 @@ class Tags:
         self._token_servers = token_servers
         self._served_in_outage = served_in_outage
         self._shows = shows
-        self._outages = outages
+        self._outages = outages or Outages()
         self._copies = copies
         self._kept = kept
         self._objects = objects
@@ -142,152 +139,121 @@ class Tags:
         self._policy = policy
         self._remember = remember
         self._clock = clock
-        self._asking: dict[_Question, asyncio.Task[Descriptor]] = {}
-        self._silent = Recent()  # registries that timed out, and have not answered since
+        self._requests: SharedRequests[Descriptor] = SharedRequests()
 
-    async def resolve(self, request: Request) -> Descriptor:
-        """Describe what the request's tag means. Raises `SourceError`; `NotFoundError` where policy says so."""
+    async def resolve(self, request: Request, log_in: LogIn | None = None) -> Descriptor:
+        """Describe the image of the request's tag. Raises `SourceError`; `NotFoundError` where the policy says so.
+
+        A job agent passes `log_in`. It requires a proof that the image is public, so its clients need no authorization.
+        """
         repository, tag = request.repository, request.reference
-        assert isinstance(tag, Tag), "a digest means itself"
+        assert isinstance(tag, Tag), "a digest needs no resolving"
         rules = self._policy().of(repository.registry)
         rule = rules.tag_rule(repository.name, tag)
         if rule is Rule.NEVER:
             raise NotFoundError("this tag is not mirrored: only digests are")
         if is_loopback(repository.registry):
-            descriptor = await self._authorization.resolve(request)
+            descriptor = await (log_in or _as_client)(self._authorization.resolve, request)
             await self._remember(request, descriptor.digest)
             return descriptor
-        known = self._knowledge.known(repository, tag, self._clock())
-        client = (repository, request.authorization)
-        fresh = known.fresh(self._clock(), rules.tag_ttl_s)
-        if rule is Rule.CLUSTER and fresh is not None and self._authorization.admits(*client):
+        if self._token_servers and request.authorization is not None:
+            self._token_servers.authenticated(repository.registry)
+        fresh = self._known(request).fresh(self._clock(), rules.tag_ttl_s)
+        if rule is Rule.CLUSTER and fresh and (log_in or self._authorization.admits(repository, request.authorization)):
             with suppress(SourceError):  # no node holds that image, and the registry may have a newer one
                 return await self._describe(request, fresh)
-        token = self._token_servers.begin(request) if self._token_servers else None
         try:
-            return await self._ask(request, tag, known)
+            return await self._ask(request, log_in)
+        except UnansweredError as error:
+            if not (log_in or self._authorization.admits_unasked(repository, request.authorization, error.failure)):
+                raise error.failure from error.failure.__cause__
+            return await self._serve_last_known(request, error.evidence, str(error), error.failure)
         except RefusedError as refusal:
-            if refusal.status != 404:
-                return await self._despite(request, tag, refusal, token)
-            kept = await self._kept_image(request, tag)
-            if kept is None:
-                raise
-            descriptor = await self._describe(request, kept)
-            self._kept(repository.registry)
-            return descriptor
+            return await self._despite(request, refusal)
 
-    async def _despite(self, request: Request, tag: Tag, refusal: RefusedError, token: Attempt | None) -> Descriptor:
-        """The last known image, if an outage is behind this refusal. Otherwise the client gets the refusal."""
-        if self._token_servers is None:
-            raise refusal
-        if self._known(request, tag).last is None and not is_signature_lookup(request):
-            self._token_servers.diagnose(request, refusal, token)
-            raise refusal
-        reason = await self._token_servers.outage(request, refusal, token)
-        if not reason:
-            raise refusal
-        if (last := self._known(request, tag).last) is None:
-            raise UnavailableError(reason)
-        return await self._serve_last(request, last, reason)
+    async def _ask(self, request: Request, log_in: LogIn | None) -> Descriptor:
+        """The registry's answer. If the tag has no last known image, the runtime does the retrying."""
+        repository, outages = request.repository, self._outages
 
-    async def _ask(self, request: Request, tag: Tag, known: Known, *, repeated: bool = False) -> Descriptor:
-        """The registry's answer, or the last known image during an outage."""
-        repository, asking = request.repository, self._question(request, tag, known)
-        check = await self._wait(repository, asking, known)
-        if not asking.done():
-            failure: UnavailableError = SlowError(
-                f"{repository.registry} did not answer within {self._budget_s(repository):g} s"
-            )
-            self._silent.add(repository.registry)
-        elif isinstance(error := asking.exception(), UnavailableError):
-            failure = error
-        else:
-            return asking.result()
-        if self._last(request, tag, failure) is None:
-            if self._outages:
-                self._outages.diagnose(repository, failure)
-            raise failure
-        verdict = Verdict.OUTAGE
-        if self._outages:
-            verdict = await self._outages.judge(repository, failure, check, repeated=repeated)
-        if asking.done() and not isinstance(asking.exception(), UnavailableError):
-            return asking.result()  # it arrived during the check
-        if verdict is Verdict.RETRY:
-            return await self._ask(request, tag, known, repeated=True)
-        if verdict is not Verdict.OUTAGE:
-            self._silent.discard(repository.registry)
-        elif last := self._last(request, tag, failure):  # other nodes may have had an answer meanwhile
-            return await self._serve_last(request, last, str(failure))
-        raise failure
+        def send(*, alone: bool = True) -> asyncio.Task[Descriptor]:
+            known = self._known(request)
+            key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
+            verify = partial(self._verify, known=known, alone=alone)
+            return self._requests.send(key, lambda: (log_in or _as_client)(verify, request))
 
-    async def _serve_last(self, request: Request, last: Digest, reason: str) -> Descriptor:
+        first = send(alone=outages.condition.wait_s(repository.registry) < WAIT_S)  # a leader would use up a short wait
+        authenticated = request.authorization is not None or log_in is not None
+        kept = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
+        ask = partial(outages.ask, repository, first, send, authenticated=authenticated, kept=kept)
+        if self._known(request).last is None:
+            await asyncio.wait([first])
+            if isinstance(error := first.exception(), UnavailableError) and self._known(request).last is None:
+                if not is_caused_by(error, PermissionError):  # no probe may go where the address guard forbids it
+                    outages.diagnose(("tag", repository.registry), ask)
+                raise error
+        return await ask()
+
+    async def _despite(self, request: Request, refusal: RefusedError) -> Descriptor:
+        """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
+        if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
+            evidence = Evidence((Failure(Outcome.REFUSED),), kept=deletion.kept is not None)
+            return await self._serve_last_known(request, evidence, deletion.reason, refusal, self._kept)
+        is_lookup = is_signature_lookup(request)
+        is_known = is_lookup or self._known(request).last is not None
+        found = await self._token_servers.examine(request, refusal, is_known=is_known) if self._token_servers else None
+        if found is None:
+            raise refusal
+        if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._known(request).last is None:
+            raise found.failure  # `mirror.pull.docker_referrers` turns it into "no signatures"
+        return await self._serve_last_known(request, found.evidence, str(found), refusal)
+
+    async def _serve_last_known(
+        self,
+        request: Request,
+        evidence: Evidence,
+        reason: str,
+        otherwise: SourceError,
+        count: Callable[[str], None] | None = None,
+    ) -> Descriptor:
+        """Describe the last known image if the evidence allows that, and raise `otherwise` if not."""
+        last = self._known(request).last  # other nodes may have had an answer meanwhile
+        if last is None or decide(evidence) is not Verdict.OUTAGE:
+            raise otherwise from otherwise.__cause__
         log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, reason)
         descriptor = await self._describe(request, last)
-        self._served_in_outage(request.repository.registry)
+        (count or self._served_in_outage)(request.repository.registry)
         return descriptor
 
-    def _known(self, request: Request, tag: Tag) -> Known:
-        return self._knowledge.known(request.repository, tag, self._clock())
-
-    async def _wait(self, repository: Repository, asking: asyncio.Task[Descriptor], known: Known) -> Check | None:
-        """Wait for the answer, within the budget if the tag is known. A check starts while the answer is overdue."""
-        if known.last is None:
-            await asyncio.wait({asking})
-            return None
-        budget_s = self._budget_s(repository)
-        usual_s = KNOWN_HOLD_S if budget_s > KNOWN_HOLD_S else 0
-        await wait_awake([asking], usual_s)
-        if self._outages and not asking.done():
-            return await self._outages.wait_overdue(repository, asking, budget_s - usual_s)
-        await wait_awake([asking], budget_s - usual_s)
-        return None
-
-    def _budget_s(self, repository: Repository) -> float:
-        return SILENT_BUDGET_S if repository.registry in self._silent else BUDGET_S
-
-    def _last(self, request: Request, tag: Tag, failure: UnavailableError) -> Digest | None:
-        """The last known image, if this client may have it during an outage."""
-        if not self._authorization.admits_unasked(request.repository, request.authorization, failure):
-            return None
-        return self._known(request, tag).last
-
-    async def _kept_image(self, request: Request, tag: Tag) -> Digest | None:
-        """The image to serve after the registry's 404, if any."""
-        repository = request.repository
-        known = self._knowledge.known(repository, tag, self._clock())
-        deletion = judge_deletion(known, self._copies, self._policy(), repository.registry)
-        if deletion is None:
-            return None
-        if deletion.kept and self._shows and not await self._shows(request, deletion.kept):
+    async def _judge_deletion(self, request: Request) -> Deletion | None:
+        """Apply the `deleted` rule, and log why nodes do not serve an image that they hold."""
+        deletion = judge_deletion(self._known(request), self._copies, self._policy(), request.repository.registry)
+        if deletion and deletion.kept and self._shows and not await self._shows(request, deletion.kept):
             deletion = Deletion(None, "the registry answers 404 for the whole repository, which may be private")
-        log.warning("%s:%s: %s", repository, tag, deletion.reason)
-        return deletion.kept
+        if deletion and not deletion.kept:
+            log.warning("%s:%s: %s", request.repository, request.reference, deletion.reason)
+        return deletion
+
+    def _known(self, request: Request) -> Known:
+        assert isinstance(request.reference, Tag)
+        return self._knowledge.known(request.repository, request.reference, self._clock())
 
     async def _describe(self, request: Request, digest: Digest) -> Descriptor:
         descriptor = await self._objects.resolve(request.by_digest(digest))
         self._authorization.attested(request.repository, request.kind, digest)
         return descriptor
 
-    def _question(self, request: Request, tag: Tag, known: Known) -> asyncio.Task[Descriptor]:
-        """The request to the registry. It goes on when its clients stop waiting."""
-        question = request.repository, tag, request.accept, request.authorization, known.invalidated_at
-        asking = self._asking.get(question)
-        if asking is None:
-            asking = self._asking[question] = asyncio.create_task(self._verify(request, tag, known))
-            asking.add_done_callback(lambda task: self._answered(question, task))
-        return asking
-
-    async def _verify(self, request: Request, tag: Tag, known: Known) -> Descriptor:
-        repository = request.repository
+    async def _verify(self, request: Request, *, known: Known, alone: bool) -> Descriptor:
+        """Ask the registry, `alone` or with other nodes, and publish its answer."""
+        repository, tag = request.repository, request.reference
+        assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)
         asked_at = self._clock()  # an answer to a request from before an invalidation must not outrank it
         if self._policy().is_protected(repository.registry):
             meaning = Meaning(await self._authorization.resolve(request))
         else:
-            age_max_s = rules.tag_age_max_s(repository.name, tag)
+            age_max_s = 0.0 if alone else rules.tag_age_max_s(repository.name, tag)
             meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)
-        if self._outages and self._clock() - asked_at < BUDGET_S:
-            self._outages.resolved(repository.registry)
+        self._outages.resolved(repository.registry)
         digest, at = meaning.descriptor.digest, asked_at - meaning.age_s
         if not meaning.age_s:
             at = known.date_of_answer(digest, at)
@@ -295,12 +261,6 @@ class Tags:
         await self._remember(request, digest)
         return meaning.descriptor
 
-    def _answered(self, question: _Question, task: asyncio.Task[Descriptor]) -> None:
-        del self._asking[question]
-        # This also retrieves the error, which asyncio would log if no client waits any more.
-        if not task.cancelled() and not _is_silence(task.exception()):
-            self._silent.discard(question[0].registry)
 
-
-def _is_silence(error: BaseException | None) -> bool:
-    return isinstance(error, UnavailableError) and not isinstance(error, InconclusiveError)
+async def _as_client(ask: Callable[[Request], Awaitable[Descriptor]], request: Request) -> Descriptor:
+    return await ask(request)

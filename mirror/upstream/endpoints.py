@@ -55,6 +55,8 @@ class Endpoint:
     """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
     lacks_files: bool = field(default=False, compare=False)
     """Whether its hosts.toml names a certificate that the agent cannot see."""
+    takes_login: bool = field(default=True, compare=False)
+    """Whether the agent may use its own login there (`mirror.upstream.cache_logins`)."""
 
     @staticmethod
     def read_url(text: object) -> str:
@@ -76,6 +78,12 @@ class Endpoint:
         if self.rewrites and (parts := _REPOSITORY.match(path)):
             path = f"/v2/{rewritten(parts[1], self.rewrites)}{path[parts.end(1) :]}"
         return self.url + path.removeprefix("/v2") if self.override_path else self.url.removesuffix("/v2") + path
+
+    def with_login(self, login: str | None) -> Endpoint:
+        """The same endpoint with this Authorization header, if there is one. Like all `headers`, it stays there."""
+        if login is None:
+            return self
+        return replace(self, headers=(*self.without_credentials().headers, ("Authorization", login)))
 
     def without_credentials(self) -> Endpoint:
         """The same place, which is told only what a client says of itself."""
@@ -133,6 +141,16 @@ def usual_endpoint(name: str) -> Endpoint:
     return KNOWN.get(name) or Endpoint(f"https://{name}")
 
 
+def _host(endpoint: Endpoint) -> str:
+    return read_host(endpoint.url)
+
+
+def read_host(url: str) -> str:
+    """A URL's host as an image name has it: in lower case, and with its port unless that is the default."""
+    parts = urlsplit(url)
+    return parts.netloc.lower().removesuffix(":443" if parts.scheme == "https" else ":80")
+
+
 class Registries:
     """Every registry by its name. `configured` comes before what was `taken` over."""
 
@@ -171,6 +189,17 @@ class Registries:
             itself = itself.without_credentials()
             mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors)  # its clients log in there alone
         return (*mirrors, itself)
+
+    def is_runtimes(self, name: str, mirror: Endpoint) -> bool:
+        """Whether the runtime asks this mirror of an open registry too, also if a rule replaces the runtime's files."""
+        taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
+        return not self._is_protected(name) and _host(mirror) in {_host(each) for each in taken.mirrors}
+
+    def is_cache(self, name: str, endpoint: Endpoint) -> bool:
+        """Whether an endpoint is on another host than the registry, and neither of the two is protected."""
+        host = _host(endpoint)
+        is_other = host not in {name, _host(usual_endpoint(name))}
+        return is_other and not (self._is_protected(name) or self._is_protected(host))
 
     def runtime_tls(self, name: str) -> RuntimeTls:
         """What the registry's hosts.toml says. Nothing is known if the agent does not use such a file."""

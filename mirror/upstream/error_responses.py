@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 RETRY_S: Final = 1.5
 """The backoff after a registry's error without Retry-After. Clients wait for that registry once, for a few
 seconds (`mirror.upstream.health`)."""
-RETRY_QUOTA_S: Final = 60.0
-"""The backoff after a 429 without Retry-After. No client waits that long: runtimes fall back to the registry."""
+RETRY_QUOTA_S: Final = 1.0
+"""The backoff after a 429 without Retry-After, which is often a limit per second. It grows if the errors last."""
 RETRY_S_MAX: Final = 3600.0
 """The limit for Retry-After, whose value may be wrong."""
 REFUSAL_BYTES_MAX: Final = 64 * 1024
@@ -48,7 +48,11 @@ class CutOffError(OutageError):
 
 
 class TokenServerError(UnavailableError):
-    """A registry's token server did not answer, or answered with a server error."""
+    """A registry's token server did not answer, or issued no token. The cause says why."""
+
+
+class LoginMissingError(RefusedError):
+    """The refusal of a cache that has never served the agent. It shows a missing login, and not an outage."""
 
 
 class InconclusiveError(UnavailableError):
@@ -64,6 +68,11 @@ def inconclusive_unless_outage() -> Iterator[None]:
         raise
     except UnavailableError as error:
         raise InconclusiveError(str(error), error.retry_s) from error
+
+
+def not_allowed(registry: str) -> UnavailableError:
+    """The error for a request that the runtime's files forbid."""
+    return UnavailableError(f"{registry} is not contacted: `capabilities` in its hosts.toml do not allow this request")
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -1,37 +1,71 @@
-"""The state of each registry: whether it answers, how fast it sends, and whether only this agent cannot reach it.
+"""The health of each registry: whether it answers, how fast it sends, and whether only this agent cannot reach it.
 
-Failures and rates are reported to the operator. A rate covers all concurrent downloads from a registry.
+The operator sees a registry's `State`. Pulls depend only on the `Contact` with each of its servers:
 
-After an error, a registry is left alone for a moment and asked again, for some seconds. If that was in vain, no other
-client waits for it until it has served something: their runtimes are sent to the registry at once.
+| contact | begins when | a pull of a known tag waits | ends with |
+|---|---|---|---|
+| answering | | `WAIT_S` | |
+| failed | a request gets no answer | `WAIT_S` | any answer |
+| silent | a pull's wait ends in an outage | `SHORT_WAIT_S` | any answer |
+| slow | a pull's wait ends, but probes are answered | `WAIT_S`; after `HANGS_S`, `SHORT_WAIT_S` | a real answer |
+| hanging | as silent, but probes or challenges are answered | `SHORT_WAIT_S` | a real answer |
+
+A *real* answer is neither a probe's nor a challenge. A wait is short only within `SILENT_S` of the last failure.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.throughput import FLOOR_BYTES_S
 from mirror.core.registry_state import State, Status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 log = logging.getLogger("mirror.outages")
 
+WAIT_S: Final = 20.0
+"""The rest of `mirror.pull.oci_api.endpoints.ANSWER_S_MAX` is needed to find the last known image."""
+SHORT_WAIT_S: Final = 2.0
+"""More slows every pull in an outage. Less serves old images while a distant registry comes back."""
+SILENT_S: Final = 60.0
+HANGS_S: Final = 60.0
+"""A server that answers probes and no real request for this long is down."""
 LATELY_S: Final = 600.0
-"""How long it is told. Longer tells what is over; shorter forgets it before somebody looks."""
+"""How long a failure is reported. Longer reports failures that are over, and shorter ends before an operator looks."""
 MEASURED_S: Final = 2.0
-"""What comes within less says nothing of a rate."""
+"""A shorter download says nothing about the rate."""
 WAITED_S: Final = 4.0
-"""How long it is asked again, or once if it wants to be left alone for longer."""
 IN_VAIN_S: Final = 60.0
-"""How long one is left alone for which clients waited in vain: longer than any waits."""
-MIRROR_S: Final = 15.0
+"""The backoff for downloads after `WAITED_S` of errors. No client waits that long, so runtimes fall back at once."""
+MIRROR_S: Final = 25.0
 """How long an answer of a registry's mirror counts as recent: longer than a pull waits for a tag."""
 REGISTRIES_MAX: Final = 256
+
+
+class Server(Enum):
+    """The servers of a registry. Its other mirrors count as one."""
+
+    REGISTRY = auto()
+    TOKENS = auto()
+    MIRRORS = auto()
+
+
+class Contact(Enum):
+    """See the module's table."""
+
+    ANSWERING = auto()
+    FAILED = auto()
+    SILENT = auto()
+    SLOW = auto()
+    HANGING = auto()
 
 
 _EFFECT: Final = "Tags resolve to their last known image, and images that no node holds cannot be pulled"
@@ -50,33 +84,43 @@ _ENDS: Final = {
 
 
 @dataclass(slots=True)
+class _Server:
+    contact: Contact = Contact.ANSWERING
+    since: float = 0.0
+    failed_at: float = -inf
+    answered_at: float = -inf
+    why: str = ""
+
+    @property
+    def needs_real_answer(self) -> bool:
+        return self.contact in {Contact.SLOW, Contact.HANGING}
+
+
+@dataclass(slots=True)
 class _Registry:
     state: State | None = None
     state_since: float = 0.0
     state_at: float = 0.0
     reason: str = ""
-    silent: str = ""
-    silent_at: float = 0.0
-    silent_since: float = 0.0
-    has_answered: bool = False
-    had_token_server: bool = False
+    servers: dict[Server, _Server] = field(default_factory=lambda: {server: _Server() for server in Server})
     limits_downloads: bool = False
+    slow_mirror_requests: int = 0
     mirror_status: int = 0
-    mirror_at: float = float("-inf")
+    mirror_at: float = -inf
     untrusted: str = ""
     untrusted_url: str = ""
-    untrusted_at: float = float("-inf")
+    untrusted_at: float = -inf
     bytes_s: float = 0.0
-    slow_at: float = float("-inf")
-    coming: int = 0
-    since: float = 0.0
-    taken: int = 0
-    refused_at: float = float("-inf")
-    left_alone_s: float = 0.0
+    slow_at: float = -inf
+    downloads: int = 0
+    downloads_since: float = 0.0
+    downloaded_bytes: int = 0
+    errors_since: float = -inf
+    first_backoff_s: float = 0.0
 
 
 class Condition:
-    """The registries that were asked, by name."""
+    """The health of the registries that were asked, by name."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -100,6 +144,11 @@ class Condition:
         status = self.status(name)
         return status is not None and status.state is State.DOWN
 
+    @property
+    def cut_off(self) -> dict[str, str]:
+        """The registries that the runtime reaches and this agent does not, each with the agent's failure."""
+        return {name: each.reason for name, each in self._registries.items() if each.state is State.CUT_OFF}
+
     def report(self, name: str, state: State, reason: str = "") -> None:
         """Set or confirm a registry's state. A change is logged."""
         registry, now = self._of(name), self._clock()
@@ -113,8 +162,12 @@ class Condition:
 
     def resolved(self, name: str) -> None:
         """A tag was resolved, perhaps by another node. Docker Hub does that while it limits downloads."""
-        status = self.status(name)
-        if status is None or not (status.state is State.CUT_OFF or self._of(name).limits_downloads):
+        if self.status(name) is None or not (name in self.cut_off or self._of(name).limits_downloads):
+            self.report(name, State.UP)
+
+    def reached(self, name: str) -> None:
+        """The registry answered a probe, so the agent is not cut off."""
+        if name in self.cut_off:
             self.report(name, State.UP)
 
     def download_limited(self, name: str, why: str) -> None:
@@ -127,37 +180,69 @@ class Condition:
         if self._of(name).limits_downloads:
             self.report(name, State.UP)
 
-    def token_server_answered(self, name: str) -> None:
-        """The registry's token server has answered, with any status."""
-        self._of(name).had_token_server = True
+    def silent(self, name: str, why: str, server: Server = Server.REGISTRY) -> None:
+        """Record that a request got no answer."""
+        each = self._server(name, server)
+        if each.contact is Contact.ANSWERING:
+            each.contact, each.since = Contact.FAILED, self._clock()
+        each.failed_at, each.why = self._clock(), why
 
-    def had_token_server(self, name: str) -> bool:
-        """Whether that has ever happened."""
-        return self._of(name).had_token_server
+    def timed_out(self, name: str, server: Server, contact: Contact, waited_s: float) -> None:
+        """Record that a pull has waited for a server in vain."""
+        each, now = self._server(name, server), self._clock()
+        if contact is Contact.SILENT and each.answered_at > now - waited_s:
+            return
+        if each.contact is Contact.ANSWERING or not (each.needs_real_answer or contact is Contact.SILENT):
+            each.since = now - waited_s
+        each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"
 
-    @property
-    def cut_off(self) -> dict[str, str]:
-        """The registries that the runtime reaches and this agent does not, each with the agent's failure."""
-        return {name: each.reason for name, each in self._registries.items() if each.state is State.CUT_OFF}
+    def answered(self, name: str, server: Server = Server.REGISTRY, *, is_real: bool = True) -> None:
+        """Record an answer, with any status."""
+        each = self._server(name, server)
+        if is_real or not each.needs_real_answer:
+            each.contact, each.answered_at, each.why = Contact.ANSWERING, self._clock(), ""
 
-    def silent(self, name: str, why: str) -> None:
-        """It did not answer."""
+    def wait_s(self, name: str, server: Server = Server.REGISTRY) -> float:
+        """How long a pull of a known tag waits for a server."""
+        each = self._server(name, server)
+        is_down = each.contact in {Contact.SILENT, Contact.HANGING} or self.hangs(name, server)
+        is_recent = self._clock() - each.failed_at < SILENT_S
+        return SHORT_WAIT_S if is_down and is_recent and self._of(name).state is not State.CUT_OFF else WAIT_S
+
+    def hangs(self, name: str, server: Server = Server.REGISTRY) -> bool:
+        """Whether real requests have had no answer for `HANGS_S`."""
+        each = self._server(name, server)
+        return each.needs_real_answer and self._clock() - each.since >= HANGS_S
+
+    @contextmanager
+    def waiting_for_mirror(self, name: str) -> Iterator[None]:
+        """Within this block, one of the registry's other mirrors is up and is working on a tag."""
         registry = self._of(name)
-        if not registry.silent:
-            registry.silent_since = self._clock()
-        registry.silent, registry.silent_at = why, self._clock()
+        registry.slow_mirror_requests += 1
+        try:
+            yield
+        finally:
+            registry.slow_mirror_requests -= 1
 
-    def answered(self, name: str) -> None:
-        """It did, whatever it said."""
-        registry = self._of(name)
-        registry.silent, registry.has_answered = "", True
+    def has_slow_mirror(self, name: str) -> bool:
+        """Whether a request is in that block."""
+        return self._of(name).slow_mirror_requests > 0
 
-    def failing_s(self, name: str) -> float | None:
-        """For how long the registry has not answered this agent; None if it never did."""
-        registry = self._of(name)
-        if not registry.has_answered:
+    def quiet_s(self, name: str, server: Server) -> float:
+        """The time since a server's last answer that counts."""
+        return self._clock() - self._server(name, server).answered_at
+
+    def failing_s(self, name: str, server: Server = Server.REGISTRY) -> float | None:
+        """For how long a server has not answered this agent; None if it never did."""
+        each = self._server(name, server)
+        if each.answered_at == -inf:
             return None
-        return self._clock() - registry.silent_since if registry.silent else 0.0
+        return 0.0 if each.contact is Contact.ANSWERING else self._clock() - each.since
+
+    def silences(self, within_s: float = LATELY_S) -> dict[str, str]:
+        """The registries that did not answer their latest request, each with the reason."""
+        servers = ((name, each.servers[Server.REGISTRY]) for name, each in self._registries.items())
+        return {name: each.why for name, each in servers if each.why and each.failed_at > self._clock() - within_s}
 
     def mirror_refused(self, name: str, status: int) -> None:
         """One of the registry's other mirrors is up, but did not serve a request."""
@@ -186,58 +271,57 @@ class Condition:
             registry.untrusted = ""
             self.reached(name)
 
-    def reached(self, name: str) -> None:
-        """The registry answered a check, so the agent is not cut off."""
-        if name in self.cut_off:
-            self.report(name, State.UP)
-
     def refuses(self, name: str, retry_s: float) -> float:
-        """It wants to be left alone for so long; returns for how long it is."""
+        """Record an error, and return the backoff: `retry_s`, or at least `IN_VAIN_S` once errors have lasted."""
         registry, now = self._of(name), self._clock()
-        refused_for_s = now - registry.refused_at
-        if refused_for_s > LATELY_S:
-            registry.refused_at, registry.left_alone_s = now, retry_s
-        elif refused_for_s >= max(registry.left_alone_s, WAITED_S):
+        if now - registry.errors_since > LATELY_S:
+            registry.errors_since, registry.first_backoff_s = now, retry_s
+        elif now - registry.errors_since >= max(registry.first_backoff_s, WAITED_S):
             return max(retry_s, IN_VAIN_S)
         return retry_s
 
     def gives(self, name: str) -> None:
-        """It is in order."""
+        """Record a successful response. It resets the backoff, unless downloads of manifests are still limited."""
         registry = self._of(name)
-        registry.refused_at = float("-inf")
+        if not registry.limits_downloads:
+            registry.errors_since = -inf
         if registry.state is None:
             self.report(name, State.UP)
 
     def begins(self, name: str) -> None:
-        """An object comes from it."""
+        """Record the start of a download."""
         registry = self._of(name)
-        if not registry.coming:
-            registry.since, registry.taken = self._clock(), 0
-        registry.coming += 1
+        if not registry.downloads:
+            registry.downloads_since, registry.downloaded_bytes = self._clock(), 0
+        registry.downloads += 1
 
     def ends(self, name: str, taken: int) -> None:
-        """So much of it came."""
+        """Record the end of a download of `taken` bytes. A rate covers all concurrent downloads."""
         registry = self._of(name)
-        registry.coming -= 1
-        registry.taken += taken
-        took_s = self._clock() - registry.since
-        if not registry.coming and took_s >= MEASURED_S:
-            registry.bytes_s, slow = registry.taken / took_s, registry.taken < FLOOR_BYTES_S * took_s
-            registry.slow_at = self._clock() if slow else float("-inf")
-
-    def silences(self, within_s: float = LATELY_S) -> dict[str, str]:
-        """Those that did not answer the last time, each with the reason."""
-        since = self._clock() - within_s
-        return {name: each.silent for name, each in self._registries.items() if each.silent and each.silent_at > since}
+        registry.downloads -= 1
+        registry.downloaded_bytes += taken
+        took_s = self._clock() - registry.downloads_since
+        if not registry.downloads and took_s >= MEASURED_S:
+            registry.bytes_s = registry.downloaded_bytes / took_s
+            registry.slow_at = self._clock() if registry.bytes_s < FLOOR_BYTES_S else -inf
 
     def slow(self) -> dict[str, int]:
-        """Those that gave little the last time, each with its bytes a second."""
+        """The registries whose latest downloads were slow, each with its bytes per second."""
         since = self._clock() - LATELY_S
         return {name: int(each.bytes_s) for name, each in self._registries.items() if each.slow_at > since}
 
+    def _server(self, name: str, server: Server) -> _Server:
+        """A server's record. Without further failures, its contact counts only as failed after some time."""
+        each = self._of(name).servers[server]
+        lasts_s = LATELY_S if each.needs_real_answer else SILENT_S
+        if each.contact is not Contact.ANSWERING and self._clock() - each.failed_at > lasts_s:
+            each.contact = Contact.FAILED
+        return each
+
     def _of(self, name: str) -> _Registry:
-        registry = self._registries.setdefault(name, _Registry())
+        if name not in self._registries:
+            self._registries[name] = _Registry()
         self._registries.move_to_end(name)
-        while len(self._registries) > REGISTRIES_MAX and not next(iter(self._registries.values())).coming:
+        while len(self._registries) > REGISTRIES_MAX and not next(iter(self._registries.values())).downloads:
             self._registries.popitem(last=False)
-        return registry
+        return self._registries[name]

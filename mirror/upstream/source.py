@@ -22,7 +22,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
 from mirror.core.content.http_response import (
@@ -37,7 +37,6 @@ from mirror.core.content.http_response import (
     reason,
 )
 from mirror.core.content.listings import LISTING_BYTES_MAX, Listing, ListingRequest
-from mirror.core.content.signature_lookups import is_signature_lookup
 from mirror.core.content.source import MemoryBody, ObservedBody
 from mirror.core.content.verification import open_verified, read_manifest_type
 from mirror.core.errors import CorruptError, OverQuotaError, RefusedError, SourceError, UnavailableError, UnusableError
@@ -53,6 +52,7 @@ from mirror.core.oci import (
 )
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.blob_url import BlobUrl
+from mirror.upstream.cache_logins import CacheLogins
 from mirror.upstream.challenge import Challenge, is_basic, read_token
 from mirror.upstream.client import Client, RedirectError, without
 from mirror.upstream.endpoints import Endpoint
@@ -63,28 +63,25 @@ from mirror.upstream.error_responses import (
     TokenServerError,
     inconclusive_unless_outage,
     is_caused_by,
-    lacks_ca,
+    not_allowed,
     read_failure,
 )
-from mirror.upstream.health import Condition
-from mirror.upstream.logins import Logins
+from mirror.upstream.health import SILENT_S, Condition, Server
+from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors, may_be_slow
 from mirror.upstream.proxies import Proxies
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Callable, Mapping
 
     from mirror.core.content.source import Body, Content, Request
     from mirror.core.http_client.response import Response
     from mirror.core.oci import Reference, Repository, Tag
+    from mirror.upstream.cache_logins import FindLogin
     from mirror.upstream.endpoints import Registries, RuntimeTls
 
-T = TypeVar("T")
-
 CONNECT_TIMEOUT_S: Final = 5.5
-"""A little more than a pull waits for a tag that the cluster knows (`mirror.pull.tag_resolution.BUDGET_S`), so that the
-pull detects a silent registry itself.
-"""
+"""After this a download is left to the runtime. A pull of a known tag connects again (`mirror.pull.outages`)."""
 READ_TIMEOUT_S: Final = 24.0
 """The longest silence before the first bytes of an answer's body: a little less than a client waits for its answer
 (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
@@ -92,14 +89,10 @@ BODY_S_MAX: Final = 10.0
 """The time limit for a small body that is read whole, such as a token or a list."""
 TOKEN_BYTES_MAX: Final = 64 * 1024
 
-MIRROR_S_MAX: Final = 4.0
-"""How long a mirror may take to answer. A higher value leaves less time for the registry behind it."""
-
 GREETING_S_MAX: Final = 4.0
 """How long a registry may take to report whether it requires authentication."""
 SILENT_GREETING_S_MAX: Final = 0.2
 """The same for a registry that did not answer a request in the last `SILENT_S`, nor any since."""
-SILENT_S: Final = 60.0
 
 PROBE_S_MAX: Final = 6.0
 """How long each request of a probe may take: a little more than connecting may."""
@@ -133,7 +126,7 @@ class Upstream:
 
     `fetched` receives a registry's name and the bytes that came from it. Failures are noted in the request's trace.
     A large blob may be downloaded in parallel ranges. `mirror.upstream.ranges.Downloads` describes `connections_max`,
-    `peer_bytes` and `ranges_rule`.
+    `peer_bytes` and `ranges_rule`. `find_login` reads `cache_auth_file`.
     """
 
     def __init__(
@@ -143,6 +136,7 @@ class Upstream:
         connections_max: int | None = None,
         peer_bytes: Callable[[], int] = lambda: 0,
         ranges_rule: Callable[[str], bool | None] = lambda _registry: None,
+        find_login: FindLogin | None = None,
     ) -> None:
         self._registries = registries
         self._fetched = fetched
@@ -150,7 +144,8 @@ class Upstream:
         self._proxies = Proxies()
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
         self._client: Client | None = None
-        self._logins = Logins()
+        self.caches = CacheLogins(registries, find_login, self._cache_token)
+        self._mirrors = Mirrors(registries, self.condition, self.caches, self._ping)
         self._downloads = Downloads(connections_max, peer_bytes, ranges_rule)
 
     async def __aenter__(self) -> Upstream:
@@ -166,7 +161,7 @@ class Upstream:
     async def resolve(self, request: Request) -> Descriptor:
         """Ask by HEAD, or by GET where that is refused or says too little."""
         with request.trace.failures_of("upstream"):
-            return await self._first(request, self._describe)
+            return await self._mirrors.first(request, self._describe)
 
     async def authorize(self, request: Request) -> Descriptor:
         """Describe the object if the registry itself, not a mirror, proves that it serves it to this client.
@@ -175,7 +170,7 @@ class Upstream:
         other answer. Blobs are requested with GET, for one byte: many registries redirect to storage whose links are
         signed for GET only.
         """
-        itself = self._itself(request.repository.registry)
+        itself = replace(self._itself(request.repository.registry), takes_login=False)
         describe = self._describe if request.kind is Kind.MANIFEST else self._prove_blob
         with inconclusive_unless_outage(), request.trace.failures_of("upstream"):
             return await describe(itself, request)
@@ -183,7 +178,7 @@ class Upstream:
     async def open(self, request: Request) -> Content:
         """Open by digest; small objects come back verified."""
         with request.trace.failures_of("upstream"):
-            content = await self._first(request, self._open)
+            content = await self._mirrors.first(request, self._open)
         registry = request.repository.registry
         if isinstance(content.body, MemoryBody):  # it is complete, and callers check for this type
             self._fetched(registry, len(content.body.data))
@@ -203,48 +198,52 @@ class Upstream:
 
         If the registry uses TLS, so must its token server. Otherwise others could read the token and use it.
         """
-        server = f"the token server of {registry}"
-        response = await self._ask_token_server(registry, challenge, authorization)
-        if response.status != 200:
-            response.close()
-            raise UnavailableError(f"{server} answered {response.status}")
-        token = read_token(await _read(response, TOKEN_BYTES_MAX, server))
-        if token is None:
-            raise UnavailableError(f"{server} sent no token")
-        return token
+        return await self._token(registry, challenge, {"Authorization": authorization} if authorization else {})
 
     async def try_token(self, registry: str, challenge: Challenge) -> str | None:
         """Test a token server; an anonymous token, or None if it sends none or the agent may not ask it.
 
-        Raises `TokenServerError` if it is down, and `RefusedError` if it answers 401 or 403.
+        Raises `TokenServerError` if it is down or answers 401, 403 or 429.
         """
-        server = f"the token server of {registry}"
         try:
-            async with asyncio.timeout(PROBE_S_MAX):
-                response = await self._ask_token_server(registry, challenge, None)
-                if response.status == 200:
-                    return read_token(await _read(response, TOKEN_BYTES_MAX, server))
-        except (OutageError, TimeoutError) as error:
+            return await self.token(registry, challenge, None)
+        except OutageError as error:
             if is_caused_by(error, PermissionError):
                 return None
-            raise TokenServerError(str(error) or f"{server} did not answer in time") from error
+            raise TokenServerError(str(error)) from error
+        except TokenServerError:
+            raise
         except UnavailableError:
             return None
-        response.close()
-        if _is_server_error(response):
-            raise TokenServerError(f"{server} answered {response.status}", RETRY_S)
-        if response.status in {401, 403}:
-            raise RefusedError(response.status)
-        return None
 
-    async def _ask_token_server(self, registry: str, challenge: Challenge, authorization: str | None) -> Response:
-        if self._itself(registry).url.startswith("https:") and not challenge.realm.startswith("https:"):
+    async def _cache_token(self, registry: str, challenge: Challenge, password: str) -> str:
+        """A token for the agent's own login, which follows no redirect to another server."""
+        return await self._token(registry, challenge, {}, password)
+
+    async def _token(
+        self, registry: str, challenge: Challenge, headers: Mapping[str, str], login: str | None = None
+    ) -> str:
+        server = f"the token server of {registry}"
+        if not login and self._itself(registry).url.startswith("https:") and not challenge.realm.startswith("https:"):
             raise UnavailableError(f"{registry} names a token server without TLS")
         endpoint = self._registries.token_server(registry, challenge.url)
-        headers = {"Authorization": authorization} if authorization else {}
-        response = await self._exchange("GET", f"the token server of {registry}", endpoint, "", headers)
-        self.condition.token_server_answered(registry)
-        return response
+        try:
+            response = await self._exchange("GET", server, endpoint.with_login(login), "", headers)
+        except OutageError as error:
+            self.condition.silent(registry, reason(error.__cause__ or error), Server.TOKENS)
+            raise
+        self.condition.answered(registry, Server.TOKENS)
+        if response.status != 200:
+            response.close()
+            message = f"{server} answered {response.status}"
+            if response.status in {401, 403, 429}:
+                cause = OverQuotaError(message) if response.status == 429 else RefusedError(response.status)
+                raise TokenServerError(message) from cause
+            raise TokenServerError(message, RETRY_S) if _is_server_error(response) else UnavailableError(message)
+        token = read_token(await _read(response, TOKEN_BYTES_MAX, server))
+        if token is None:
+            raise UnavailableError(f"{server} sent no token")
+        return token
 
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Raise `RefusedError` with the registry's challenge if it requires authentication.
@@ -252,8 +251,9 @@ class Upstream:
         An unavailable registry requires none, so that clients can still pull from the cluster.
         """
         headers = {} if authorization is None else {"Authorization": authorization}
+        is_silent = registry in self.condition.silences(SILENT_S)
         try:
-            async with asyncio.timeout(SILENT_GREETING_S_MAX if self._is_silent(registry) else GREETING_S_MAX):
+            async with asyncio.timeout(SILENT_GREETING_S_MAX if is_silent else GREETING_S_MAX):
                 response = await self._send("GET", registry, self._itself(registry), "/v2/", headers)
                 if response.status == 401:
                     raise await read_failure(registry, response, READ_TIMEOUT_S)
@@ -279,24 +279,30 @@ class Upstream:
         registry, failure = repository.registry, None
         try:
             challenge = await self._probe(repository, tag, {})
-            if challenge and (token := await self.try_token(registry, challenge)):
+            if challenge and (token := await self._probe_token(registry, challenge)):
                 await self._probe(repository, tag, {"Authorization": f"Bearer {token}"})
-        except RefusedError:
-            pass
         except TokenServerError as error:
-            failure = error
+            failure = None if is_caused_by(error, RefusedError, OverQuotaError) else error
         except UnavailableError as error:
             return error
         self.condition.reached(registry)
         return failure
 
+    async def _probe_token(self, registry: str, challenge: Challenge) -> str | None:
+        try:
+            async with asyncio.timeout(PROBE_S_MAX):
+                return await self.try_token(registry, challenge)
+        except TimeoutError as error:
+            raise TokenServerError(f"the token server of {registry} did not answer in time") from error
+
     async def _probe(self, repository: Repository, tag: Tag, headers: Mapping[str, str]) -> Challenge | None:
         registry = repository.registry
         itself = self._itself(registry)
         path = _path(itself, repository, Kind.MANIFEST, tag, is_mirror=False)
+        headers = {"Accept": _MANIFESTS, **headers}
         try:
             async with asyncio.timeout(PROBE_S_MAX):
-                response = await self._request("HEAD", registry, itself, path, {"Accept": _MANIFESTS, **headers})
+                response = await self._request("HEAD", registry, itself, path, headers, is_real=False)
         except TimeoutError as error:
             raise OutageError(reason(error)) from error
         response.close()
@@ -359,56 +365,6 @@ class Upstream:
 
     def _itself(self, registry: str) -> Endpoint:
         return self._registries.endpoints(registry)[-1]
-
-    def _is_silent(self, registry: str) -> bool:
-        return registry in self.condition.silences(SILENT_S)
-
-    async def _first(self, request: Request, ask: Callable[[Endpoint, Request], Awaitable[T]]) -> T:
-        """The first usable response of the registry's mirrors, or else that of the registry.
-
-        A mirror's content is verified here if possible: a caller that hashes it later could not try the next mirror.
-        """
-        registry = request.repository.registry
-        *mirrors, itself = self._registries.endpoints(registry)
-        for mirror in [] if request.past_mirrors else mirrors:
-            if mirror.resolves or isinstance(request.reference, Digest):
-                try:
-                    answer = await self._ask_mirror(mirror, replace(request, hashes=False), ask)
-                except (SourceError, TimeoutError) as error:
-                    if isinstance(error, RefusedError):
-                        self.condition.mirror_refused(registry, error.status)
-                        self.condition.mirror_reached(registry, mirror.url)
-                        if error.status == 404 and is_signature_lookup(request):
-                            raise  # Docker would ask no further either
-                    elif mirror.resolves and lacks_ca(error):
-                        why = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
-                        self.condition.mirror_untrusted(registry, why, mirror.url)
-                    if request.authorization is None and _offers_login(mirror, request, error):
-                        raise  # the runtime logs in there before any other endpoint is asked
-                else:
-                    self.condition.mirror_reached(registry)
-                    return answer
-        if not (itself.resolves or isinstance(request.reference, Digest)):
-            raise _not_allowed(registry)
-        if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
-            return await ask(itself, request)
-        try:
-            return await ask(itself, replace(request, authorization=None))
-        except RefusedError as refusal:
-            raise refusal.without_challenge() from refusal  # a runtime keeps its first challenge
-
-    async def _ask_mirror(
-        self, mirror: Endpoint, request: Request, ask: Callable[[Endpoint, Request], Awaitable[T]]
-    ) -> T:
-        """Ask a mirror anonymously, and with the client's credentials if it requires them and may see them."""
-        if self._logins.place(request.authorization) != mirror.url:
-            try:
-                return await ask(mirror, replace(request, authorization=None))
-            except RefusedError as refusal:
-                can_log_in = request.authorization is not None and _offers_login(mirror, request, refusal)
-                if not (can_log_in and self._logins.claim(mirror.url, request.authorization)):
-                    raise
-        return await ask(mirror, request)
 
     async def _open(self, endpoint: Endpoint, request: Request) -> Content:
         async def open_part(part: Request) -> Content:
@@ -493,14 +449,19 @@ class Upstream:
         return Descriptor(media_type, digest, len(data))
 
     def _answer_s_max(self, endpoint: Endpoint, request: Request) -> float | None:
-        return None if endpoint == self._itself(request.repository.registry) else MIRROR_S_MAX
+        is_itself = endpoint == self._itself(request.repository.registry)
+        return None if is_itself or may_be_slow(endpoint, request) else MIRROR_S_MAX
 
     async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
         """An answer of `OPENED`; raises `RefusedError` or `UnavailableError` otherwise."""
         registry = request.repository.registry
         itself = endpoint == self._itself(registry)
         path = _path(endpoint, request.repository, request.kind, request.reference, is_mirror=not itself)
-        response = await self._send(method, registry, endpoint, path, _headers(method, request))
+        send = partial(self._send, method, registry, endpoint, path, _headers(method, request))
+        if request.authorization is None and endpoint.takes_login:
+            response = await self.caches.send(request.repository, endpoint, lambda login: send(login=login))
+        else:
+            response = await send()
         is_counted = itself and method == "GET" and request.kind is Kind.MANIFEST  # by Docker Hub's rate limit
         if response.status in OPENED:
             if is_counted:
@@ -515,24 +476,43 @@ class Upstream:
             failure.retry_s = self.condition.refuses(registry, failure.retry_s)
         raise failure
 
+    async def _ping(self, registry: str, mirror: Endpoint) -> None:
+        (await self._request("GET", registry, mirror, "/v2/", {}, is_real=False)).close()
+
     async def _send(
-        self, method: str, registry: str, endpoint: Endpoint, path: str, headers: Mapping[str, str]
+        self,
+        method: str,
+        registry: str,
+        endpoint: Endpoint,
+        path: str,
+        headers: Mapping[str, str],
+        *,
+        login: str | None = None,
     ) -> Response:
         if (why := self.condition.cut_off.get(registry)) and endpoint == self._itself(registry):
             raise CutOffError(f"{registry} does not answer the agent: {why}")
-        return await self._request(method, registry, endpoint, path, headers)
+        return await self._request(method, registry, endpoint, path, headers, is_real=path != "/v2/", login=login)
 
     async def _request(
-        self, method: str, registry: str, endpoint: Endpoint, path: str, headers: Mapping[str, str]
+        self,
+        method: str,
+        registry: str,
+        endpoint: Endpoint,
+        path: str,
+        headers: Mapping[str, str],
+        *,
+        is_real: bool,
+        login: str | None = None,
     ) -> Response:
         if not endpoint.gives:
-            raise _not_allowed(registry)
+            raise not_allowed(registry)
+        server = Server.REGISTRY if endpoint == self._itself(registry) else Server.MIRRORS
         try:
-            response = await self._exchange(method, registry, endpoint, path, headers)
+            response = await self._exchange(method, registry, endpoint.with_login(login), path, headers)
         except UnavailableError as error:
-            self.condition.silent(registry, reason(error.__cause__ or error))
+            self.condition.silent(registry, reason(error.__cause__ or error), server)
             raise
-        self.condition.answered(registry)
+        self.condition.answered(registry, server, is_real=is_real and response.status != 401)
         return response
 
     async def _exchange(
@@ -575,15 +555,6 @@ def _check_manifest(request: Request, data: bytes) -> None:
         check_json_size(data)
     except ValueError as error:
         raise UnusableError(f"the manifest {request.reference} is not mirrored: {error}") from error
-
-
-def _not_allowed(registry: str) -> UnavailableError:
-    return UnavailableError(f"{registry} is not contacted: `capabilities` in its hosts.toml do not allow this request")
-
-
-def _offers_login(mirror: Endpoint, request: Request, error: Exception) -> bool:
-    """Whether the runtime would log in at a mirror that refused it, if there were no agent."""
-    return isinstance(error, RefusedError) and error.has_challenge and mirror.lets_log_in and not request.all_or_nothing
 
 
 class _CountedBody(ObservedBody):

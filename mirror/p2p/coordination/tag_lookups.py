@@ -1,16 +1,14 @@
 """Resolves a tag at the registry once for all nodes of a zone that ask at the same time.
 
-One node leads, as for a blob, and the others wait for its result while it renews its lease. After `PATIENCE_S` they
-give up, a few at a time. A refusal applies to that one client, so then each node asks for itself at once.
+One node leads, as for a blob, and the others wait for its answer while it renews its lease. After `PATIENCE_S` they
+give up, a few at a time; if the cluster knows the tag, all do after `KNOWN_HOLD_S`. Nodes share answers, never
+failures: when the leader is refused or gets no answer, each node asks for itself at once.
 
-If the cluster knows the tag, a node waits only `KNOWN_HOLD_S` for others, and ignores their failures except for a rate
-limit. It may serve the last known image next, and a slow leader or coordinator is no reason for that.
+The answer is shared with its age, which the tag's policy limits (`leases.DONE_S` at most). A node that knows that the
+tag was invalidated gets no answer from before that.
 
-The result is shared with its age, which the tag's policy limits (`leases.DONE_S` at most). A node that knows that the
-tag was invalidated gets no result from before that.
-
-Clients with credentials share results, and so do clients without. Credentials are not compared: each node has its own
-token, and a password must not reach other members. So a client with wrong credentials may get another client's result,
+Clients with credentials share answers, and so do clients without. Credentials are not compared: each node has its own
+token, and a password must not reach other members. So a client with wrong credentials may get another client's answer,
 as the policy of an open registry allows. Nothing is shared for a protected registry (`mirror.pull.tag_resolution`).
 """
 
@@ -23,10 +21,9 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.core.errors import SourceError
 from mirror.core.oci import Descriptor, Digest, InvalidDigestError
-from mirror.p2p.coordination.leases import PATIENCE_S
-from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Given, Lead, Scope, Small, Wait
+from mirror.p2p.coordination.messages import Claim, End, Follow, Given, Lead, Scope, Small, Wait
 from mirror.p2p.coordination.plan import TIMING, pause_s
 
 if TYPE_CHECKING:
@@ -37,9 +34,7 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Claims
 
 KNOWN_HOLD_S: Final = 2.0
-"""Less makes more nodes ask a slow registry. More leaves it less of `mirror.pull.tag_resolution.BUDGET_S` to answer
-them.
-"""
+"""Less makes more nodes ask a slow registry. More delays every node when the leader's request hangs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +64,11 @@ class SharedTags:
         self._rng = rng
 
     async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
-        """The registry's answer to this node or to another one. Raises `SourceError`."""
+        """The registry's answer to this node or, unless `age_max_s` is 0, to another. Raises `SourceError`."""
         loop = asyncio.get_running_loop()
         name = _name(request, invalidated_at)
-        begun_at, is_known = loop.time(), self._is_known(request)
-        hold_s = KNOWN_HOLD_S if is_known else TIMING.hold_s
-        while (waited_s := loop.time() - begun_at) < hold_s:
+        begun_at, hold_s = loop.time(), KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
+        while age_max_s and (waited_s := loop.time() - begun_at) < hold_s:
             # The claim omits `known`: after a refusal, clients with credentials would lead one after the other.
             claim = Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)
             try:
@@ -88,22 +82,11 @@ class SharedTags:
                         return meaning
                     break
                 case Lead(escape=False):
-                    try:
-                        return Meaning(await self._lead(request, name))
-                    except UnavailableError as error:
-                        patience_s = PATIENCE_S if isinstance(error, OverQuotaError) else TIMING.out_of_order_s
-                        if not error.retry_s or loop.time() - begun_at + error.retry_s >= patience_s:
-                            raise
-                        rest_s = error.retry_s
+                    return Meaning(await self._lead(request, name))
                 case Follow():
                     rest_s = pause_s(waited_s, self._rng)
                 case Wait(seconds):
                     rest_s = min(seconds, hold_s) * self._rng.uniform(0.9, 1.1)
-                case Closed(rest_s, registry) if registry or not is_known:
-                    if waited_s + rest_s >= (PATIENCE_S if registry else TIMING.out_of_order_s):
-                        failure = OverQuotaError if registry else UnavailableError
-                        why = "limits the request rate (toomanyrequests)" if registry else "has failed"
-                        raise failure(f"{request.repository.registry} {why}, and is not asked again for {rest_s:.0f} s")
                 case _:
                     break
             await asyncio.sleep(rest_s)
@@ -113,11 +96,8 @@ class SharedTags:
         lease = self._claims.hold(Scope.ZONE, name, 0)
         try:
             descriptor = await self._upstream.resolve(request)
-        except RefusedError:
-            lease.end(End.REFUSED)
-            raise
-        except UnavailableError as error:
-            lease.end(End.CLOSED, retry_s=error.retry_s, registry=isinstance(error, OverQuotaError))
+        except SourceError:
+            lease.end(End.REFUSED)  # unlike CLOSED, this makes coordinators of every release let each node ask
             raise
         except BaseException:
             lease.end(End.LOST)
@@ -138,7 +118,7 @@ def _write(descriptor: Descriptor) -> bytes:
 
 
 def _read(small: Small) -> Meaning | None:
-    """None if the member sent something invalid."""
+    """The shared answer; None if the member sent something invalid."""
     try:
         digest, size = orjson.loads(small.data)
         if not (size is None or type(size) is int):

@@ -1,51 +1,57 @@
-"""Finds out whether a failed request is an outage, and keeps each registry's state up to date.
+"""Repeats a pull's request and runs the probes, until there is an answer or enough evidence for a verdict.
 
-This module runs the probes and waits for them. `mirror.pull.outages.verdict` judges what they show,
-`mirror.pull.outages.checks` knows when new ones are due, and `mirror.upstream.health` holds the state that the operator
-sees.
+`mirror.pull.outages.verdict` judges the evidence. `mirror.upstream.health` says how long a pull waits, and holds the
+state that the operator sees.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from mirror.core.content.http_response import reason
-from mirror.core.errors import OverQuotaError, UnavailableError
+from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.registry_state import State
-from mirror.pull.outages.checks import Check, Checks, Symptom
-from mirror.pull.outages.probes import Probe
-from mirror.pull.outages.verdict import Observations, Outcome, Result, Verdict, decide, is_settled
-from mirror.pull.outages.waiting import SILENT_BUDGET_S, Recent, wait_awake
+from mirror.pull.outages.checks import Check
+from mirror.pull.outages.probes import Probe, Probes
+from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled, needs_retry
+from mirror.pull.outages.waiting import wait_step
+from mirror.upstream.client import RedirectError
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
-from mirror.upstream.error_responses import CutOffError, TokenServerError, is_caused_by, lacks_ca
-from mirror.upstream.health import LATELY_S
+from mirror.upstream.endpoints import RuntimeTls
+from mirror.upstream.error_responses import CutOffError, OutageError, TokenServerError, is_caused_by, lacks_ca
+from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, WAIT_S, Condition, Contact, Server
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from typing import Any, TypeVar
+    from collections.abc import Coroutine
+    from typing import Any
 
     from mirror.core.oci import Repository, Tag
-    from mirror.pull.outages.probes import Probes
-    from mirror.upstream.endpoints import RuntimeTls
-    from mirror.upstream.health import Condition
 
-    T = TypeVar("T")
+T = TypeVar("T")
+Send = Callable[[], asyncio.Task[T]]
 
-CHECK_S_MAX: Final = 5.0
-"""How long a pull waits for a check. In a real outage, the runtime usually fails as fast as the agent did."""
-GRACE_S: Final = 0.8
-"""The same if the agent timed out, as the runtime would in a real outage. The first pull of such an outage takes this
-much longer."""
+PAUSES_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
+"""The pauses between a pull's requests. The last one repeats. containerd pauses for 50 ms at most."""
+CHECK_AFTER_S: Final = {Server.REGISTRY: 5.0, Server.TOKENS: 0.7}
+"""When a pull that has no answer yet starts a check. Less probes slow registries more often. More delays the first pull
+of an agent that is cut off."""
+CHECK_S: Final = 5.0
+"""How long a pull waits for a busy runtime to start its probe, and a caller that does not retry for the result."""
 RECHECK_S: Final = 30.0
-"""How often the agent probes a failing registry by itself, to notice the end while nobody pulls a tag."""
+"""How often the agent probes a failing registry by itself, to notice the end while no client pulls a tag."""
 TASKS_MAX: Final = 256
 """Clients choose the registries, so no new check starts while this many tasks are running."""
 
 
-class SlowError(UnavailableError):
-    """The registry did not answer within the time that a pull of a known tag waits."""
+class UnansweredError(UnavailableError):
+    """A pull got no answer. Its `evidence` decides whether that is an outage."""
+
+    def __init__(self, failure: UnavailableError, evidence: Evidence) -> None:
+        super().__init__(str(failure), failure.retry_s)
+        self.failure, self.evidence = failure, evidence
 
 
 class Registries(Protocol):
@@ -66,216 +72,258 @@ class Registries(Protocol):
         ...
 
 
+@dataclass(slots=True)
+class _Pull:
+    """One pull's progress. `error` is the latest failure. `kept` and `is_overdue` are as in `Evidence`."""
+
+    repository: Repository
+    server: Server = Server.REGISTRY
+    authenticated: bool = False
+    kept: bool = False
+    failures: tuple[Failure, ...] = ()
+    error: UnavailableError | None = None
+    check: Check | None = None
+    waited_s: float = 0.0
+    is_overdue: bool = False
+
+    def fail(self, error: UnavailableError) -> None:
+        self.error, self.failures = error, (*self.failures, classify(error))
+
+    @property
+    def is_trying(self) -> bool:
+        return not self.is_overdue and needs_retry(self.failures)
+
+    @property
+    def symptom(self) -> tuple[Outcome, bool]:
+        last = self.failures[-1] if self.failures and not self.is_trying else Failure(Outcome.TIMEOUT)
+        return last.outcome, last.token or self.server is Server.TOKENS
+
+    @property
+    def probes(self) -> list[asyncio.Task[Any]]:
+        """The probes that are still running."""
+        return [task for task in (self.check.agent, self.check.runtime) if not task.done()] if self.check else []
+
+
 class Outages:
-    """Runs checks until `aclose`.
+    """Runs checks until `aclose`. Without `registries` there are no probes.
 
     `pulled_directly` gets a registry and for how many seconds this agent has failed to reach it, or None if it never
     did. It returns whether a runtime pulled from the registry while no agent could.
     """
 
     def __init__(
-        self, registries: Registries, probes: Probes, pulled_directly: Callable[[str, float | None], bool]
+        self,
+        registries: Registries | None = None,
+        probes: Probes | None = None,
+        pulled_directly: Callable[[str, float | None], bool] = lambda *_: False,
     ) -> None:
         self._registries = registries
-        self.condition = registries.condition
-        self.probes = probes
+        self.condition = registries.condition if registries else Condition(_now)
+        self.probes = probes or Probes(None)
         self._pulled_directly = pulled_directly
-        self.checks = Checks()
-        self._silent = Recent()  # registries whose check did not end in time
-        self._slow = Recent(LATELY_S)  # registries that answered after a check had begun
-        self._rechecked: set[str] = set()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._checks: dict[str, Check] = {}
+        self._tasks: dict[object, asyncio.Task[Any]] = {}
 
     async def aclose(self) -> None:
         """Cancel all checks."""
-        for task in self._tasks:
+        for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a task that `aclose` cancels."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether no more tasks should be started."""
-        return len(self._tasks) >= TASKS_MAX
-
-    async def wait_overdue(
-        self, repository: Repository, request: asyncio.Task[Any], seconds: float, *, token: bool = False
-    ) -> Check | None:
-        """Wait for a request that is overdue, and run its check meanwhile, unless the registry is known to be slow.
-
-        The wait for a `token` ends as soon as the runtime has got its own.
-        """
-        registry = repository.registry
-        check = None if registry in self._slow else self._check(repository, Symptom(Outcome.OVERDUE, token))
-        await wait_awake([request], seconds, lambda: token and self._result(check) is Result.ANSWERED)
-        if not request.done():
-            self._slow.discard(registry)
-        elif check and not check.is_needed and not isinstance(request.exception(), UnavailableError):
-            self._slow.add(registry)
-            self.checks.cancel(registry, check)
-        return check
-
-    async def judge(
+    async def ask(
         self,
         repository: Repository,
-        failure: UnavailableError,
-        check: Check | None = None,
+        first: asyncio.Task[T],
+        repeat: Send[T],
         *,
-        repeated: bool = False,
-    ) -> Verdict:
-        """The verdict for a failed request. `check` is that of `wait_overdue`."""
-        registry, symptom = repository.registry, read_symptom(failure)
-        seen = self._observe(registry, symptom, repeated=repeated)
-        if symptom.outcome is Outcome.RATE_LIMIT:
-            self.condition.report(registry, State.RATE_LIMITED, str(failure))
-            return decide(seen)
-        is_new = check is None or check.is_cancelled
-        if check := self._check(repository, symptom) if is_new else check:
-            if not check.is_needed:
-                check.is_needed = True
-                self.start(self._follow_up(check, seen))
-            has_waited = symptom.outcome is Outcome.TIMEOUT or (symptom.outcome is Outcome.OVERDUE and not is_new)
-            await self._wait(check, seen, patiently=not has_waited)
-            verdict = decide(self._with_probes(seen, check))
-            self.checks.conclude(registry, symptom, verdict, check)
-        else:
-            verdict = decide(seen)
-        if verdict is Verdict.OUTAGE:
-            self.condition.report(registry, State.DOWN, str(failure))
-        return verdict
+        server: Server = Server.REGISTRY,
+        authenticated: bool = False,
+        kept: bool = False,
+    ) -> T:
+        """The answer to the `first` request or to a repetition. Raises `UnansweredError`, or a request's refusal."""
+        pull, registry = _Pull(repository, server, authenticated, kept), repository.registry
+        request: asyncio.Task[T] | None = first
+        repeat_at_s, judged = 0.0, None
+        while True:
+            if request and request.done():
+                if not isinstance(error := request.exception(), UnavailableError):
+                    return request.result()
+                pull.fail(error)
+                request, repeat_at_s = None, pull.waited_s + PAUSES_S[min(len(pull.failures), len(PAUSES_S)) - 1]
+            is_trying, wait_s = pull.is_trying, self.condition.wait_s(registry, server)
+            if not is_trying or wait_s < WAIT_S or pull.waited_s >= CHECK_AFTER_S[server]:
+                self._start_check(pull)
+            if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
+                raise self._time_out(pull, request, repeat)
+            news = len(pull.failures), pull.check is None, len(pull.probes)
+            if news != judged and is_settled(evidence := self._evidence(pull)):
+                raise self._conclude(pull, evidence)
+            judged = news
+            if is_trying and not request and pull.waited_s >= repeat_at_s:
+                request = repeat()
+            pause_s = repeat_at_s - pull.waited_s if is_trying and not request else WAIT_S
+            pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], max(pause_s, PAUSES_S[0]))
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
-        """Whether a direct pull would fail too, for a caller that does not repeat its request."""
-        return await self.judge(repository, failure) is Verdict.OUTAGE
+        """Whether a direct pull would fail too, for a list or an authorization. These are not repeated."""
+        pull = _Pull(repository, is_overdue=True)
+        pull.fail(failure)
+        self._start_check(pull)
+        wait_s = min(CHECK_S, self.condition.wait_s(repository.registry))
+        while pull.waited_s < wait_s and pull.probes and not is_settled(self._evidence(pull)):
+            pull.waited_s += await wait_step(pull.probes)
+        return decide(self._conclude(pull, self._evidence(pull)).evidence) is Verdict.OUTAGE
 
-    def diagnose(self, repository: Repository, failure: UnavailableError) -> None:
-        """Update the registry's state in the background. No pull waits for the result."""
-        # The runtime is not sent to an address that the agent refuses itself (`mirror.upstream.address_guard`).
-        if not (self.is_busy or is_caused_by(failure, PermissionError)):
-            self.start(self.judge(repository, failure))
+    def diagnose(self, key: object, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        """Run `work` in the background for its effect on a registry's state, unless it is running for this key."""
+        if key not in self._tasks and len(self._tasks) < TASKS_MAX:
+            self._start(work(), key).add_done_callback(lambda task: task.cancelled() or task.exception())
 
     def resolved(self, registry: str) -> None:
-        """The registry has resolved a tag in time, so its outage is over."""
-        self.checks.end_outage(registry)
-        self._silent.discard(registry)
+        """The registry has resolved a tag, so its outage is over and its next failure needs a new check."""
+        self._checks.pop(registry, None)
         self.condition.resolved(registry)
 
-    def _check(self, repository: Repository, symptom: Symptom) -> Check | None:
-        """The check for a failure, which is a new one if that is due. None if no check is possible."""
-        registry = repository.registry
-        if check := self.checks.reusable(registry, symptom):
-            return check
+    def _start(self, work: Coroutine[Any, Any, T], key: object = None) -> asyncio.Task[T]:
+        task = self._tasks[key or work] = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._tasks.pop(key or work))
+        return task
+
+    def _start_check(self, pull: _Pull) -> None:
+        """Give a pull its check, if probes can change its verdict and are possible. It is a new one if that is due."""
+        repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
+        if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
+            return
+        old, now = self._checks.get(registry), _now()
+        if old and outcome is Outcome.TIMEOUT and self.condition.quiet_s(registry, pull.server) < now - old.begun_at:
+            old = None  # that silence has ended
+        if old and old.applies(pull.symptom, now):
+            pull.check = old
+            return
         probe = Probe(repository, mirror_status=self.condition.mirror_status(registry))
-        url = self._registries.probe_url(repository, probe.tag)
-        if url is None or self.is_busy:
-            return None
-        agent = self.start(self._registries.probe(repository, probe.tag))
-        check = Check(probe, asyncio.get_running_loop().time(), agent, self.start(self.probes.ask(probe, url)))
-        self.checks.add(registry, check)
-        return check
+        if (url := self._registries.probe_url(repository, probe.tag)) and len(self._tasks) < TASKS_MAX:
+            agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
+            since = old.since if old and old.symptom == pull.symptom else now
+            pull.check = self._checks[registry] = Check(probe, now, self._start(agent), self._start(runtime), since)
+            if len(self._checks) > REGISTRIES_MAX:
+                del self._checks[next(iter(self._checks))]
 
-    async def _wait(self, check: Check, seen: Observations, *, patiently: bool) -> None:
-        """Wait until the probes settle the verdict, or count as timed out."""
-        registry, age_s = check.probe.repository.registry, asyncio.get_running_loop().time() - check.begun_at
-
-        def settled() -> bool:
-            return is_settled(self._with_probes(seen, check))
-
-        if registry in self._silent:
-            patience_s = SILENT_BUDGET_S - age_s
-        elif patiently:
-            patience_s = CHECK_S_MAX
-        else:  # a busy runtime may be slow to start the pull, which says nothing about the registry
-            await wait_awake([check.runtime], CHECK_S_MAX - age_s, lambda: check.probe.has_begun or settled())
-            patience_s = GRACE_S
-        await wait_awake([check.agent, check.runtime], patience_s, settled)
-        if not settled() and self._result(check) is not Result.ANSWERED:
-            self._silent.add(registry)
-
-    def _observe(self, registry: str, symptom: Symptom, *, repeated: bool) -> Observations:
-        tls = self._registries.runtime_tls(registry)
-        return Observations(
-            symptom.outcome,
-            token=symptom.token,
-            repeated=repeated,
-            untrusted_mirror=bool(self.condition.untrusted_mirror(registry)),
+    def _evidence(self, pull: _Pull) -> Evidence:
+        registry, check, health = pull.repository.registry, pull.check, self.condition
+        tls = self._registries.runtime_tls(registry) if self._registries else RuntimeTls()
+        agent = classify(check.agent.result()) if check and check.agent.done() else None
+        runtime = check.runtime.result() if check and check.runtime.done() else None
+        if check and runtime is Result.ANSWERED and check.probe.prefers_status and health.mirror_status(registry):
+            runtime = Result.UNKNOWN
+        if check and runtime in {Result.UNKNOWN, Result.LISTENING} and check.pulled_directly is None:
+            check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))  # searches all tags
+        return Evidence(
+            pull.failures,
+            pull.is_overdue,
+            agent.outcome if agent else None,
+            runtime,
+            token=pull.symptom[1] or bool(agent and agent.token),
+            kept=pull.kept,
+            hangs=health.hangs(registry),
+            slow_mirror=health.has_slow_mirror(registry),
+            untrusted_mirror=bool(health.untrusted_mirror(registry)),
             custom_tls=tls.is_custom,
             same_tls=tls.is_shared,
-            had_token_server=self.condition.had_token_server(registry),
+            pulled_directly=bool(check and check.pulled_directly),
+            had_token_server=health.failing_s(registry, Server.TOKENS) is not None,
         )
 
-    def _with_probes(self, seen: Observations, check: Check) -> Observations:
-        """Add what the probes have shown by now."""
-        seen = replace(seen, runtime=self._result(check))
-        if seen.runtime in {Result.UNKNOWN, Result.LISTENING}:
-            if check.pulled_directly is None:  # this searches all tags, so it runs once and only where it matters
-                registry = check.probe.repository.registry
-                check.pulled_directly = self._pulled_directly(registry, self.condition.failing_s(registry))
-            seen = replace(seen, pulled_directly=check.pulled_directly)
-        if not check.agent.done():
-            return seen
-        symptom = read_symptom(check.agent.result())
-        return replace(seen, agent=symptom.outcome, token=seen.token or symptom.token)
+    def _time_out(self, pull: _Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
+        """End a pull whose wait is over, and record what that says about the server."""
+        registry, pull.is_overdue = pull.repository.registry, True
+        if request:
+            server = f"the token server of {registry}" if pull.server is Server.TOKENS else registry
+            error = OutageError(f"{server} did not answer within {pull.waited_s:.0f} s")
+            error.__cause__ = TimeoutError()
+            pull.fail(error)
+        evidence = self._evidence(pull)
+        is_reached = pull.server is Server.REGISTRY and evidence.agent is Outcome.ANSWERED
+        if decide(evidence) is Verdict.OUTAGE:
+            contact = Contact.HANGING if is_reached or pull.authenticated else Contact.SILENT
+            self.condition.timed_out(registry, pull.server, contact, pull.waited_s)
+        elif is_reached or evidence.slow_mirror:
+            if not evidence.slow_mirror:
+                self.condition.timed_out(registry, pull.server, Contact.SLOW, pull.waited_s)
+            self.diagnose(("slow", registry), lambda: _await_answer(request or repeat(), repeat))
+        return self._conclude(pull, evidence)
 
-    def _result(self, check: Check | None) -> Result | None:
-        if check is None or check.is_cancelled or not check.runtime.done():
-            return None
-        result, probe = check.runtime.result(), check.probe
-        is_hidden = probe.prefers_status and self.condition.mirror_status(probe.repository.registry)
-        return Result.UNKNOWN if result is Result.ANSWERED and is_hidden else result
+    def _conclude(self, pull: _Pull, evidence: Evidence) -> UnansweredError:
+        registry, check, is_outage = pull.repository.registry, pull.check, decide(evidence) is Verdict.OUTAGE
+        error = pull.error or OutageError(f"{registry} answers the runtime, but has not answered the agent")
+        if is_outage and evidence.last is not Outcome.REFUSED:
+            is_limited = pull.symptom[0] is Outcome.RATE_LIMIT
+            self.condition.report(registry, State.RATE_LIMITED if is_limited else State.DOWN, str(error))
+        if check:
+            check.symptom = pull.symptom if is_outage or evidence.token else None
+            if not check.is_followed_up:
+                check.is_followed_up = True
+                self._start(self._follow_up(pull, check))
+        return UnansweredError(error, evidence)
 
-    async def _follow_up(self, check: Check, seen: Observations) -> None:
-        """Once both probes have ended, note whether the agent is cut off, and then watch for the failure's end."""
-        repository = check.probe.repository
-        registry = repository.registry
-        if await check.runtime is Result.ANSWERED:
-            self._silent.discard(registry)
+    async def _follow_up(self, pull: _Pull, check: Check) -> None:
+        """Once both probes have ended, record whether the agent is cut off, and watch for the end of the failure."""
+        assert self._registries is not None
+        repository, registry = pull.repository, pull.repository.registry
+        await check.runtime
         agent_was_first = check.agent.done()
         failure = await check.agent
-        if decide(self._with_probes(seen, check)) is Verdict.CUT_OFF:
+        if decide(replace(self._evidence(pull), is_overdue=True)) is Verdict.CUT_OFF:
             if agent_was_first:  # the registry may have come back in between
                 failure = await self._registries.probe(repository, check.probe.tag)
             if failure:
                 why = self.condition.untrusted_mirror(registry) or reason(failure.__cause__ or failure)
                 self.condition.report(registry, State.CUT_OFF, why)
-        if failure and registry not in self._rechecked and len(self._rechecked) < TASKS_MAX // 2:
-            self._rechecked.add(registry)
-            try:
-                await self._recheck(repository)
-            finally:
-                self._rechecked.discard(registry)
+        if failure and len(self._tasks) < TASKS_MAX // 2:
+            self.diagnose(("recheck", registry), lambda: self._recheck(repository))
 
     async def _recheck(self, repository: Repository) -> None:
-        """An outage that no pull confirms expires, so that a mistyped name is not probed for ever."""
-        registry = repository.registry
+        """Probe until the failure ends. An outage that no pull confirms expires, so a mistyped name ends too."""
+        assert self._registries is not None
         while True:
             await asyncio.sleep(RECHECK_S)
-            status = self.condition.status(registry)
+            status = self.condition.status(repository.registry)
             if status is None or status.state not in {State.DOWN, State.CUT_OFF}:
                 return
             if await self._registries.probe(repository, Probe(repository).tag) is None:
-                self.resolved(registry)
+                self.resolved(repository.registry)
                 return
 
 
-def read_symptom(failure: UnavailableError | None) -> Symptom:
+async def _await_answer(request: asyncio.Task[T], repeat: Send[T]) -> None:
+    """Repeat a request while it times out. The runtime now asks alone, so only this tells slow from hanging."""
+    async with asyncio.timeout(LATELY_S):
+        await asyncio.wait([request])
+        while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):
+            await asyncio.sleep(CHECK_S)
+            await asyncio.wait([request := repeat()])
+
+
+def _awaits_runtime(check: Check | None) -> bool:
+    return check is not None and not (check.probe.has_begun or check.runtime.done())
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def classify(error: UnavailableError | None) -> Failure:
     """How and where a request failed."""
-    if failure is None:
-        return Symptom(Outcome.ANSWERED, token=False)
+    if error is None:
+        return Failure(Outcome.ANSWERED)
     kinds = (
-        (is_caused_by(failure, OverQuotaError), Outcome.RATE_LIMIT),
-        (is_caused_by(failure, CutOffError), Outcome.NOT_SENT),
-        (failure.retry_s > 0, Outcome.SERVER_ERROR),  # `mirror.upstream.error_responses` sets it for every such status
-        (is_caused_by(failure, SlowError), Outcome.OVERDUE),
-        (is_caused_by(failure, TimeoutError), Outcome.TIMEOUT),
-        (lacks_ca(failure), Outcome.UNTRUSTED),
-        (is_caused_by(failure, ConnectError, ProxyRefusedError, PermissionError, ValueError), Outcome.UNREACHABLE),
+        (is_caused_by(error, OverQuotaError), Outcome.RATE_LIMIT),
+        (is_caused_by(error, RefusedError), Outcome.REFUSED),
+        (is_caused_by(error, CutOffError), Outcome.NOT_SENT),
+        (error.retry_s > 0, Outcome.SERVER_ERROR),  # `mirror.upstream.error_responses` sets it for every such status
+        (is_caused_by(error, TimeoutError), Outcome.TIMEOUT),
+        (lacks_ca(error), Outcome.UNTRUSTED),
+        (is_caused_by(error, RedirectError), Outcome.BROKEN),
+        (is_caused_by(error, ConnectError, ProxyRefusedError, PermissionError, ValueError), Outcome.UNREACHABLE),
     )
     outcome = next((kind for applies, kind in kinds if applies), Outcome.BROKEN)
-    return Symptom(outcome, isinstance(failure, TokenServerError))
+    return Failure(outcome, isinstance(error, TokenServerError), str(error))

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.outages")
 
 PREFIX: Final = "skvaller-reach-"
-PULL_S_MAX: Final = 10.0
+PULL_S_MAX: Final = 20.0
 """After this the pull is cancelled. Pulls wait less for it, but a late answer still helps the next one."""
 
 _REFUSALS: Final = frozenset({401, 403, 404})

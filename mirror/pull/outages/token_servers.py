@@ -1,29 +1,31 @@
 """Finds the outage behind a 401 or 403: a token server that is down, or a registry that refuses everyone.
 
 A runtime that gets a challenge goes to the token server by itself, and does not come back if that fails. So the agent
-has to know first. It requests an anonymous token at the same time as it asks the registry, from the server that the
-last challenge named. Only the first challenge of each registry has to wait for that request.
+has to know first, and tests the server with a request for an anonymous token. Token servers have rate limits, so it
+tests only after a challenge that no credentials followed, and otherwise a few times a minute.
 
-Any status below 500 shows that the token server works, because many refuse or limit anonymous clients. A refusal is
-no outage unless the operator sets `refused = "keep"`. Nothing here applies to a protected registry.
+A status below 500 shows that the token server works, because many refuse or limit anonymous clients. A refusal is an
+outage only if the operator sets `refused = "keep"`. Nothing here applies to a protected registry.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
 
-from mirror.core.errors import RefusedError
+from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.registry_state import State
-from mirror.pull.outages.detection import SlowError
-from mirror.pull.outages.verdict import Verdict
-from mirror.pull.outages.waiting import SILENT_BUDGET_S, Recent, wait_awake
-from mirror.pull.policy import Refused
+from mirror.pull.outages.detection import CHECK_S, UnansweredError
+from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
+from mirror.pull.outages.waiting import SharedRequests
+from mirror.pull.policy import TAG_MOMENT_S, Refused
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.error_responses import TokenServerError
-from mirror.upstream.health import LATELY_S, REGISTRIES_MAX
+from mirror.upstream.error_responses import LoginMissingError, is_caused_by
+from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, Server
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,17 +37,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mirror.outages")
 
-USUAL_S: Final = 0.7
-"""How much later than the challenge a token may arrive before a check begins."""
-BUDGET_S: Final = 5.0
-"""How long a pull waits for the token server, as it does for the registry (`mirror.pull.tag_resolution.BUDGET_S`)."""
+TEST_INTERVAL_S: Final = 15.0
+TESTS_BURST: Final = 4
+"""A token server that seems to work is tested once per interval, and up to this often after a quiet time. More tests
+cost more of its rate limit. With fewer, the first pull of its outage fails more often, as without the mirror."""
 
 
 class Registries(Protocol):
     """The agent's own client for the registries (`mirror.upstream.source.Upstream`)."""
 
     async def try_token(self, registry: str, challenge: Challenge) -> str | None:
-        """An anonymous token, if there is one. Raises `TokenServerError`, and `RefusedError` for 401 and 403."""
+        """An anonymous token, if there is one. Raises `TokenServerError`."""
         ...
 
     async def greet(self, registry: str, authorization: str | None) -> None:
@@ -53,11 +55,22 @@ class Registries(Protocol):
         ...
 
 
-class Attempt(NamedTuple):
-    """A request for a token from the server at `realm`."""
+@dataclass(slots=True)
+class _Logins:
+    """The times of a registry's oldest open challenge, last login, last failed test, next test and last advice."""
 
-    realm: str
-    task: asyncio.Task[str | None]
+    challenged_at: float = inf
+    worked_at: float = -inf
+    failed_at: float = inf
+    test_at: float = -inf
+    advised_at: float = -inf
+
+    @property
+    def is_suspect(self) -> bool:
+        return _now() - self.challenged_at > TAG_MOMENT_S
+
+    def worked(self) -> None:
+        self.challenged_at, self.worked_at = inf, _now()
 
 
 def rule_text(registry: str) -> str:
@@ -72,144 +85,122 @@ class TokenServers:
         self._registries = registries
         self._outages = outages
         self._policy = policy
-        self._challenges: dict[str, Challenge] = {}
-        self._running: dict[tuple[str, Challenge], Attempt] = {}
-        self._silent = Recent()
-        self._advised = Recent(LATELY_S)
+        self._logins: dict[str, _Logins] = {}
+        self._tests: SharedRequests[None] = SharedRequests()
 
-    def begin(self, request: Request) -> Attempt | None:
-        """Request a token, if the registry is likely to answer this request with a challenge."""
-        registry = request.repository.registry
-        challenge = self._challenges.get(registry)
-        if challenge is None or not self._applies(registry, request.authorization):
-            return None
-        return self._attempt(registry, replace(challenge, scope=f"repository:{request.repository.name}:pull"))
+    def authenticated(self, registry: str) -> None:
+        """Record that a client came with credentials."""
+        self._of(registry).worked()
 
-    async def outage(self, request: Request, refusal: RefusedError, early: Attempt | None) -> str:
-        """Why the client should get the last known image in place of this refusal; "" if it should not."""
-        registry = request.repository.registry
+    async def examine(self, request: Request, refusal: RefusedError, *, is_known: bool) -> UnansweredError | None:
+        """The evidence of an outage behind a refusal, if there is any. Only a pull of a known tag waits for a test."""
+        repository, registry = request.repository, request.repository.registry
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
-            return ""
+            return None
+        logins, kept = self._of(registry), self._keeps(registry, refusal)
+        refused = UnansweredError(UnavailableError(str(refusal)), Evidence((Failure(Outcome.REFUSED),), kept=kept))
+        found = None
         if request.authorization is not None or not refusal.has_challenge:
-            return self._apply_rule(request, str(refusal))
-        attempt = self._follow(registry, refusal, early)
-        return await self._token_outage(request, attempt.task) if attempt else ""
-
-    async def _token_outage(self, request: Request, task: asyncio.Task[str | None]) -> str:
-        registry = request.repository.registry
-        if self._is_agents_own(registry):  # no pull waits twice for a server that only the agent cannot reach
-            self._outages.start(self._judge(request.repository, task))
-            return ""
-        if failure := await self._judge(request.repository, task):
-            return str(failure)
-        if task.done() and isinstance(error := task.exception(), RefusedError):
-            return self._apply_rule(request, f"the token server answered {error.status} without credentials")
-        return ""
-
-    def diagnose(self, request: Request, refusal: RefusedError, early: Attempt | None) -> None:
-        """Update the registry's state in the background. No pull waits for the result."""
-        registry = request.repository.registry
-        if self._applies(registry, request.authorization) and (attempt := self._follow(registry, refusal, early)):
-            self._outages.start(self._judge(request.repository, attempt.task))
+            found = refused
+        elif (challenge := Challenge.find(refusal.headers)) is None:  # Basic: the agent has no password to test
+            found = refused if kept and (logins.is_suspect or logins.worked_at == -inf) else None
+        elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
+            if is_known and (logins.is_suspect or not self._fails_agent(registry)):
+                found = await self._test(repository, challenge, kept=kept)
+            else:
+                self._outages.diagnose(("token", registry), lambda: self._test(repository, challenge, kept=False))
+        if request.authorization is None:
+            logins.challenged_at = min(logins.challenged_at, _now())
+        if is_known and found and found.evidence.last is Outcome.REFUSED:
+            return self._apply_rule(request, found)
+        return found
 
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Answer `/v2/` for podman and Docker's classic store, which get their token before they name an image.
 
         While the token server fails, they get no challenge. Their request for the tag then leads to the verdict.
         """
-        applies = self._applies(registry, authorization)
-        known = self._challenges.get(registry) if applies else None
-        early = self._attempt(registry, known) if known else None
         try:
             await self._registries.greet(registry, authorization)
         except RefusedError as refusal:
-            attempt = self._follow(registry, refusal, early) if applies else None
-            if attempt is None or self._is_agents_own(registry):
+            challenge, kept = Challenge.find(refusal.headers), self._keeps(registry, refusal)
+            if challenge is None or authorization is not None or self._policy().is_protected(registry):
                 raise
-            await wait_awake([attempt.task], self._budget_s(registry))
-            is_refused = attempt.task.done() and isinstance(attempt.task.exception(), RefusedError)
-            if not (self._failure(registry, attempt.task) or (is_refused and self._keeps(registry))):
-                raise
+            logins = self._of(registry)
+            if self._is_due(registry, challenge, kept=kept):
+                test = self._send(registry, challenge, kept=kept)
+                wait_s = self._outages.condition.wait_s(registry, Server.TOKENS)
+                await asyncio.wait([test], timeout=min(CHECK_S, wait_s))
+                error = test.exception() if test.done() else TimeoutError()
+                if error and (kept or not is_caused_by(error, RefusedError)):
+                    logins.challenged_at = -inf
+                    return
+            logins.challenged_at = min(logins.challenged_at, _now())
+            raise
 
-    def _applies(self, registry: str, authorization: str | None) -> bool:
-        return authorization is None and not self._policy().is_protected(registry)
+    def _is_due(self, registry: str, challenge: Challenge, *, kept: bool) -> bool:
+        """Whether a pull waits for a test. A test without a suspicion uses up its turn."""
+        logins, now = self._of(registry), _now()
+        if logins.is_suspect or self._tests.find(_key(registry, challenge, kept=kept)):
+            return True
+        if now - logins.worked_at < TAG_MOMENT_S or logins.test_at - now > (TESTS_BURST - 1) * TEST_INTERVAL_S:
+            return False
+        logins.test_at = max(logins.test_at, now) + TEST_INTERVAL_S
+        return True
 
-    def _keeps(self, registry: str) -> bool:
-        return self._policy().of(registry).refused is Refused.KEEP
-
-    def _apply_rule(self, request: Request, refusal: str) -> str:
-        registry = request.repository.registry
-        if self._keeps(registry):
-            reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
-            self._outages.condition.report(registry, State.DOWN, reason)
-            return reason
-        if registry not in self._advised:  # it is routine for private images
-            self._advised.add(registry)
-            advice = "%s:%s: %s. If the registry refuses everyone by mistake, set %s to serve the last known images"
-            log.info(advice, request.repository, request.reference, refusal, rule_text(registry))
-        return ""
-
-    def _follow(self, registry: str, refusal: RefusedError, early: Attempt | None) -> Attempt | None:
-        """The request to the token server that a refusal names."""
-        challenge = Challenge.find(refusal.headers) if refusal.status == 401 else None
-        if challenge is None or self._outages.is_busy:
-            return None
-        self._challenges[registry] = challenge
-        if len(self._challenges) > REGISTRIES_MAX:
-            del self._challenges[next(iter(self._challenges))]
-        return early if early and early.realm == challenge.realm else self._attempt(registry, challenge)
-
-    def _attempt(self, registry: str, challenge: Challenge) -> Attempt | None:
-        """Pulls that start together share one request. A later pull does not join one that hangs."""
-        key = registry, challenge
-        if key not in self._running and not self._outages.is_busy:
-            task = self._outages.start(self._registries.try_token(registry, challenge))
-            attempt = self._running[key] = Attempt(challenge.realm, task)
-
-            def close(_: object = None) -> None:
-                if self._running.get(key) is attempt:
-                    del self._running[key]
-
-            asyncio.get_running_loop().call_later(SILENT_BUDGET_S, close)
-            task.add_done_callback(close)
-            task.add_done_callback(lambda _: self._ended(registry, task))
-        return self._running.get(key)
-
-    def _ended(self, registry: str, task: asyncio.Task[str | None]) -> None:
-        if not task.cancelled() and not isinstance(task.exception(), TokenServerError):
-            self._silent.discard(registry)
-            if self._is_agents_own(registry):
-                del self._outages.checks.findings[registry]
-
-    def _is_agents_own(self, registry: str) -> bool:
-        """Whether the token server's latest failure affected only the agent."""
-        finding = self._outages.checks.findings.get(registry)
-        return finding is not None and finding.symptom.token and finding.verdict is not Verdict.OUTAGE
-
-    async def _judge(self, repository: Repository, task: asyncio.Task[str | None]) -> TokenServerError | None:
-        """The token server's failure, if the runtime would get no token either."""
-        registry = repository.registry
-        budget_s, check = self._budget_s(registry), None
-        usual_s = USUAL_S if budget_s > USUAL_S else 0
-        await wait_awake([task], usual_s)
-        if not task.done():
-            check = await self._outages.wait_overdue(repository, task, budget_s - usual_s, token=True)
-        failure = self._failure(registry, task)
-        if failure is None:
-            return None
-        if await self._outages.judge(repository, failure, check) is Verdict.OUTAGE:
-            return self._failure(registry, task)  # the token may have arrived meanwhile
-        self._silent.discard(registry)
+    async def _test(self, repository: Repository, challenge: Challenge, *, kept: bool) -> UnansweredError | None:
+        logins, begun_at = self._of(repository.registry), _now()
+        send = partial(self._send, repository.registry, challenge, kept=kept)
+        try:
+            await self._outages.ask(repository, send(), send, server=Server.TOKENS, kept=kept)
+        except UnansweredError as error:
+            logins.failed_at = begun_at
+            logins.challenged_at = -inf if decide(error.evidence) is Verdict.OUTAGE else inf
+            return error
         return None
 
-    def _failure(self, registry: str, task: asyncio.Task[str | None]) -> TokenServerError | None:
-        """How a request has failed whose time is over."""
-        if task.done():
-            return error if isinstance(error := task.exception(), TokenServerError) else None
-        self._silent.add(registry)
-        failure = TokenServerError(f"the token server of {registry} did not answer in time")
-        failure.__cause__ = SlowError()
-        return failure
+    def _fails_agent(self, registry: str) -> bool:
+        """Whether the token server has not answered since a test failed. No pull waits for it again without need."""
+        return self._outages.condition.quiet_s(registry, Server.TOKENS) >= _now() - self._of(registry).failed_at > 0
 
-    def _budget_s(self, registry: str) -> float:
-        return SILENT_BUDGET_S if registry in self._silent else BUDGET_S
+    def _send(self, registry: str, challenge: Challenge, *, kept: bool) -> asyncio.Task[None]:
+        async def request() -> None:
+            try:
+                await self._registries.try_token(registry, challenge)
+            except UnavailableError as error:
+                if kept or not is_caused_by(error, OverQuotaError):
+                    raise
+                raise UnavailableError(str(error)) from RefusedError(429)
+            self._of(registry).worked()
+
+        return self._tests.send(_key(registry, challenge, kept=kept), request)
+
+    def _keeps(self, registry: str, refusal: RefusedError) -> bool:
+        return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)
+
+    def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:
+        """Report the outage that the rule makes of a refusal. Without the rule, name it now and then."""
+        registry = request.repository.registry
+        if refusal.evidence.kept:
+            reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
+            self._outages.condition.report(registry, State.DOWN, reason)
+            return UnansweredError(UnavailableError(reason), refusal.evidence)
+        if _now() - self._of(registry).advised_at > LATELY_S:  # refusals are routine for private images
+            self._of(registry).advised_at = _now()
+            advice = "%s:%s: %s. If the registry refuses everyone by mistake, set %s to serve the last known images"
+            log.info(advice, request.repository, request.reference, refusal, rule_text(registry))
+        return refusal
+
+    def _of(self, registry: str) -> _Logins:
+        if registry not in self._logins and len(self._logins) >= REGISTRIES_MAX:
+            del self._logins[next(iter(self._logins))]
+        return self._logins.setdefault(registry, _Logins())
+
+
+def _key(registry: str, challenge: Challenge, *, kept: bool) -> tuple[str, object]:
+    """Pulls of different repositories share a test, unless a refusal matters: that applies to one repository."""
+    return registry, challenge if kept else challenge.realm
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,23 +1,31 @@
-"""Decides whether a failed request is an outage: whether a direct pull by the runtime would fail too.
+"""Decides whether a pull may get a tag's last known image. That is so only if a direct pull would fail too.
 
-The runtime may have a proxy, a CA, a name server or a firewall rule that the agent lacks. If the agent then served the
-last known image, the tag would never move again. So after a request fails, the agent and the runtime both send a
-*probe*: an anonymous request for a tag that does not exist. `decide` is the table from all observations to the verdict.
+The evidence is the pull's own failed requests, which it repeats at least as often as a runtime would. Then the agent
+and the runtime each send a *probe*: an anonymous request for a tag that does not exist. Probes can only rule an outage
+out. They show that the registry is merely slow, or that the runtime has a proxy, a CA or a route that the agent lacks.
 
-This module is pure. `mirror.pull.outages.detection` collects the observations.
+This module is pure. `mirror.pull.outages.detection` collects the evidence.
+
+Source: containerd's core/remotes/docker/resolver.go (`retryRequest`).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from typing import Final, NamedTuple
+
+TRIES_MAX: Final = 6
+"""containerd sends a request this often after a 429, and from 2.3 on nearly as often after a closed connection."""
 
 
 class Outcome(Enum):
     """How a request of the agent ended."""
 
     ANSWERED = auto()
-    """The registry served it, refused it or lacks the tag, as a working registry does."""
+    """The registry served it, refused it or lacks the tag, as a working registry does. Only for a probe."""
+    REFUSED = auto()
+    """The registry or its token server answered a client with 401, 403 or 404."""
     NOT_SENT = auto()
     """The agent is known to be cut off."""
     UNREACHABLE = auto()
@@ -25,12 +33,19 @@ class Outcome(Enum):
     UNTRUSTED = auto()
     """The agent rejected the certificate, or cannot read its CA file."""
     BROKEN = auto()
-    """The server accepted the connection, and then closed it or sent something invalid."""
+    """The server accepted the connection, and then closed it, sent something invalid or redirected in vain."""
     SERVER_ERROR = auto()
     TIMEOUT = auto()
-    OVERDUE = auto()
-    """It is still running, and the pull waits no longer."""
+    """It timed out, or is still running at the end of the pull's wait."""
     RATE_LIMIT = auto()
+
+
+class Failure(NamedTuple):
+    """A failed request, and whether it failed at the `token` server. The `text` includes the status, if any."""
+
+    outcome: Outcome
+    token: bool = False
+    text: str = ""
 
 
 class Result(Enum):
@@ -52,7 +67,7 @@ class Verdict(Enum):
     OUTAGE = auto()
     """It serves the last known image."""
     RETRY = auto()
-    """It sends the request once more."""
+    """It keeps trying."""
     FALL_BACK = auto()
     """It leaves this request to the runtime."""
     CUT_OFF = auto()
@@ -60,16 +75,22 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Observations:
-    """The outcomes of a client's `request` and of both probes. A probe that is still running is None."""
+class Evidence:
+    """One pull's `failures`, oldest first, and the outcomes of both probes. A probe that is still running is None."""
 
-    request: Outcome
+    failures: tuple[Failure, ...]
+    is_overdue: bool = False
+    """The pull's wait is over (`mirror.upstream.health`)."""
     agent: Outcome | None = None
     runtime: Result | None = None
     token: bool = False
-    """The request or the agent's probe failed at the token server, and not at the registry."""
-    repeated: bool = False
-    """The request has failed twice."""
+    """A request or the agent's probe failed at the token server, and not at the registry."""
+    kept: bool = False
+    """The operator's rule (`refused` or `deleted`) is "keep"."""
+    hangs: bool = False
+    """The registry has answered no real request for a minute, although it may have answered probes."""
+    slow_mirror: bool = False
+    """One of the runtime's other mirrors is up, and is still working on a tag."""
     untrusted_mirror: bool = False
     """The agent lacks the CA of another mirror. Probes show only the registry behind that mirror."""
     custom_tls: bool = True
@@ -81,19 +102,39 @@ class Observations:
     had_token_server: bool = False
     """The token server has answered this agent before."""
 
+    @property
+    def last(self) -> Outcome:
+        """How the latest request ended."""
+        return self.failures[-1].outcome if self.failures else Outcome.TIMEOUT
 
-def decide(seen: Observations) -> Verdict:
+
+def needs_retry(failures: tuple[Failure, ...]) -> bool:
+    """Whether a runtime might still succeed after these failures. Timeouts are repeated until the wait is over."""
+    if not failures or failures[-1].outcome is Outcome.TIMEOUT:
+        return True
+    *earlier, last = failures
+    if last.outcome is Outcome.REFUSED or len(failures) >= TRIES_MAX:
+        return False
+    return last.outcome in {Outcome.RATE_LIMIT, Outcome.BROKEN} or earlier[-1:] != [last]
+
+
+def decide(seen: Evidence) -> Verdict:
     """The verdict of the first row that applies. A probe that is still running counts as timed out."""
-    agent, runtime = seen.agent or Outcome.TIMEOUT, seen.runtime or Result.FAILED
+    last, agent, runtime = seen.last, seen.agent or Outcome.TIMEOUT, seen.runtime or Result.FAILED
     answered, listening = agent is Outcome.ANSWERED, runtime is Result.LISTENING
+    is_trying = not seen.is_overdue and needs_retry(seen.failures)
+    has_failed = seen.token or bool(seen.failures) or seen.agent not in {None, Outcome.ANSWERED}
     rows = (
+        (last is Outcome.REFUSED, Verdict.OUTAGE if seen.kept else Verdict.FALL_BACK),
+        (is_trying, Verdict.FALL_BACK if has_failed and runtime is Result.ANSWERED else Verdict.RETRY),
+        (seen.slow_mirror, Verdict.FALL_BACK),
         # Probes would use up more of the limit, and which side gets the next free request is chance.
-        (seen.request is Outcome.RATE_LIMIT, Verdict.OUTAGE),
+        (last is Outcome.RATE_LIMIT, Verdict.OUTAGE),
         (seen.untrusted_mirror, Verdict.FALL_BACK if answered else Verdict.CUT_OFF),
-        # The agent reaches the registry. Either the failure has passed, or it affects only real pulls.
-        (answered and (seen.token or seen.request is Outcome.NOT_SENT), Verdict.FALL_BACK),
-        (answered and (seen.repeated or seen.request in {Outcome.SERVER_ERROR, Outcome.OVERDUE}), Verdict.OUTAGE),
-        (answered, Verdict.RETRY),
+        # The agent reaches the registry. Does it fail real requests, or is it only slow?
+        (answered and not seen.token and last in {Outcome.SERVER_ERROR, Outcome.BROKEN}, Verdict.OUTAGE),
+        (answered and not seen.token and last is Outcome.TIMEOUT and seen.hangs, Verdict.OUTAGE),
+        (answered, Verdict.FALL_BACK),
         # The runtime's result is clear. It gets its own tokens, so the agent needs no token server.
         (runtime is Result.ANSWERED, Verdict.FALL_BACK if seen.token else Verdict.CUT_OFF),
         (runtime is Result.FAILED or (listening and not seen.custom_tls), Verdict.OUTAGE),
@@ -108,11 +149,13 @@ def decide(seen: Observations) -> Verdict:
     return next((verdict for applies, verdict in rows if applies), Verdict.OUTAGE)
 
 
-def is_settled(seen: Observations) -> bool:
-    """Whether the client gets the same answer however the running probes end."""
+def is_settled(seen: Evidence) -> bool:
+    """Whether the pull is done trying, and gets the same answer however the running probes end."""
+    if decide(seen) is Verdict.RETRY:
+        return False
     verdicts = {
         decide(replace(seen, agent=agent, runtime=runtime))
         for agent in ([seen.agent] if seen.agent else list(Outcome))
         for runtime in ([seen.runtime] if seen.runtime else list(Result))
     }
-    return len(verdicts) == 1 or verdicts == {Verdict.FALL_BACK, Verdict.CUT_OFF}
+    return verdicts == {Verdict.OUTAGE} or Verdict.OUTAGE not in verdicts

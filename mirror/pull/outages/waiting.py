@@ -1,52 +1,56 @@
-"""How long a pull waits for a registry before the agent considers the last known image."""
+"""Waiting for requests to a registry, and sharing them between pulls."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from mirror.pull.policy import TAG_MOMENT_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Coroutine, Hashable
 
-SILENT_BUDGET_S: Final = 0.2
-"""How long a pull waits for a registry that has just timed out."""
-SILENT_S: Final = 60.0
-"""How long a timeout counts as recent. Longer saves rare pulls a wait in a long outage, and gives them an old image
-after a short one."""
-STEPS: Final = 50
-"""A wait is measured in this many steps."""
+T = TypeVar("T")
+
+STEP_S: Final = 0.1
 
 
-async def wait_awake(
-    tasks: Collection[asyncio.Task[Any]], seconds: float, until: Callable[[], bool] = lambda: False
-) -> None:
-    """Wait until all tasks are done or `until` is true, but at most for so many seconds in which the agent runs.
+async def wait_step(tasks: Collection[asyncio.Task[Any]], seconds: float = STEP_S) -> float:
+    """Wait until one of the tasks ends, for `STEP_S` at most. Returns the time that counts as waited.
 
-    An agent that is short of CPU cannot hear an answer, so a step that ends late counts as two steps at most.
+    An agent that is short of CPU cannot receive an answer, so a step that ends late counts as two steps at most.
     """
-    loop, step_s = asyncio.get_running_loop(), seconds / STEPS
-    while seconds > 0 and not until() and (pending := [task for task in tasks if not task.done()]):
-        before = loop.time()
-        done, _ = await asyncio.wait(pending, timeout=min(step_s, seconds), return_when=asyncio.FIRST_COMPLETED)
-        if not done:
-            seconds -= min(max(loop.time() - before, step_s), 2 * step_s)
+    loop, step_s = asyncio.get_running_loop(), min(seconds, STEP_S)
+    before = loop.time()
+    if tasks:
+        await asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED)
+    else:
+        await asyncio.sleep(step_s)
+    return min(loop.time() - before, 2 * STEP_S)
 
 
-class Recent:
-    """A set of registries, each of which stays in it for so many `seconds`."""
+class SharedRequests(Generic[T]):
+    """Running requests by key. A pull joins only one that began within `TAG_MOMENT_S`, so never one that hangs."""
 
-    def __init__(self, seconds: float = SILENT_S) -> None:
-        self._seconds = seconds
-        self._ends: dict[str, float] = {}
+    def __init__(self) -> None:
+        self._running: dict[Hashable, tuple[float, asyncio.Task[T]]] = {}
 
-    def __contains__(self, registry: str) -> bool:
-        return self._ends.get(registry, float("-inf")) > asyncio.get_running_loop().time()
+    def find(self, key: Hashable) -> asyncio.Task[T] | None:
+        """The request that a pull may join."""
+        begun_at, task = self._running.get(key, (0.0, None))
+        return task if task and not task.done() and task.get_loop().time() - begun_at < TAG_MOMENT_S else None
 
-    def add(self, registry: str) -> None:
-        """Add a registry, or renew it."""
-        self._ends = {name: end for name, end in self._ends.items() if name in self}
-        self._ends[registry] = asyncio.get_running_loop().time() + self._seconds
+    def send(self, key: Hashable, request: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+        """Join a request, or start one. It continues when its pulls stop waiting."""
+        if task := self.find(key):
+            return task
+        started = asyncio.create_task(request())
+        self._running[key] = started.get_loop().time(), started
+        started.add_done_callback(lambda _: self._ended(key, started))
+        return started
 
-    def discard(self, registry: str) -> None:
-        """Remove a registry."""
-        self._ends.pop(registry, None)
+    def _ended(self, key: Hashable, task: asyncio.Task[T]) -> None:
+        if key in self._running and self._running[key][1] is task:
+            del self._running[key]
+        if not task.cancelled():
+            task.exception()  # asyncio would log an error that no pull is left to retrieve

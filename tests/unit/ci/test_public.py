@@ -36,7 +36,6 @@ class World:
             Proofs(node),
             anonymous=Tokens(None),
             allows=lambda *_: True,
-            last_known=lambda *_: None,
             clock=lambda: self.now,
         )
 

@@ -11,13 +11,12 @@ from mirror.core.content.source import Content, Request
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.p2p.cluster.keys import Known
-from mirror.pull import tag_resolution as tags_module
 from mirror.pull.authorization import Authorization
-from mirror.pull.outages.waiting import SILENT_BUDGET_S, SILENT_S
 from mirror.pull.policy import TAG_MOMENT_S, Authorize, Deleted, Policy, RegistryPolicy, Unreachable
 from mirror.pull.policy import Tags as Rule
-from mirror.pull.tag_resolution import BUDGET_S, Tags
+from mirror.pull.tag_resolution import Tags
 from mirror.upstream.challenge import Challenge
+from mirror.upstream.health import WAIT_S
 from tests.gating import Alone, Heard
 from tests.simulated_time import run
 
@@ -141,37 +140,31 @@ async def test_what_others_tell_while_the_registry_is_waited_for_counts(stage: S
     assert await asking == NEW
 
 
-async def test_a_registry_that_is_slow_is_not_waited_for_when_something_is_known(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tags_module, "BUDGET_S", 0.01)
-    stage.upstream.going_on.clear()
-    stage.knows(Known(OLD, 1))
-    tags = stage.tags()
-    assert await meaning(tags) == OLD
-    stage.upstream.going_on.set()
-    await asyncio.sleep(0.01)
-    assert stage.heard.tags[Tag("v1")].verified == NEW, "what it says late is known next time"
-
-
-def test_a_registry_that_was_silent_is_waited_for_briefly_until_it_answers_or_a_minute_has_passed() -> None:
+def test_an_answer_that_comes_after_the_wait_is_kept_for_the_next_pull() -> None:
     async def scene() -> None:
-        stage, loop = Stage(), asyncio.get_running_loop()
+        stage = Stage()
+        stage.upstream.going_on.clear()
         stage.knows(Known(OLD, 1))
-        tags = stage.tags()
-
-        async def wait_s() -> float:
-            stage.upstream.going_on.clear()
-            begun_at = loop.time()
-            await meaning(tags)
-            return round(loop.time() - begun_at, 1)
-
-        assert [await wait_s() for _ in range(3)] == [BUDGET_S, SILENT_BUDGET_S, SILENT_BUDGET_S]
-        await asyncio.sleep(SILENT_S)
-        assert [await wait_s() for _ in range(2)] == [BUDGET_S, SILENT_BUDGET_S]
+        assert await meaning(stage.tags()) == OLD
         stage.upstream.going_on.set()
-        assert await meaning(tags) == NEW
-        assert await wait_s() == BUDGET_S
+        await asyncio.sleep(0.01)
+        assert stage.heard.tags[Tag("v1")].verified == NEW
+
+    run(scene())
+
+
+def test_a_pull_does_not_join_a_request_that_hangs() -> None:
+    async def scene() -> None:
+        stage = Stage()
+        stage.upstream.going_on.clear()
+        tags = stage.tags()
+        first = asyncio.create_task(meaning(tags))
+        await asyncio.sleep(TAG_MOMENT_S + 0.1)
+        hanging, stage.upstream.going_on = stage.upstream.going_on, asyncio.Event()
+        stage.upstream.going_on.set()
+        assert (await meaning(tags), first.done()) == (NEW, False)
+        hanging.set()
+        await first
 
     run(scene())
 
@@ -182,7 +175,7 @@ def test_the_time_in_which_the_agent_gets_no_cpu_does_not_count_against_the_regi
         stage.knows(Known(OLD, 1))
         stage.upstream.going_on.clear()
         resolving = asyncio.create_task(meaning(stage.tags()))
-        for _ in range(20):  # the request takes so many turns of the loop, and each comes a second late
+        for _ in range(30):  # the request takes so many turns of the loop, and each comes a second late
             loop.jump(1)
             await asyncio.sleep(0)
         stage.upstream.going_on.set()
@@ -209,13 +202,14 @@ def test_other_names_are_not_loopback(registry: str) -> None:
     assert Policy().mirrors(Repository(registry, "app"), Tag("v1"))
 
 
-async def test_a_registry_that_is_slow_is_waited_for_when_nothing_is_known(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tags_module, "BUDGET_S", 0.01)
-    stage.upstream.going_on.clear()
-    asyncio.get_running_loop().call_later(0.05, stage.upstream.going_on.set)
-    assert await meaning(stage.tags()) == NEW
+def test_a_pull_of_an_unknown_tag_waits_as_long_as_the_request_takes() -> None:
+    async def scene() -> None:
+        stage = Stage()
+        stage.upstream.going_on.clear()
+        asyncio.get_running_loop().call_later(WAIT_S + 1, stage.upstream.going_on.set)
+        assert await meaning(stage.tags()) == NEW
+
+    run(scene())
 
 
 async def test_with_cluster_nobody_asks_until_the_ttl_is_over(stage: Stage) -> None:

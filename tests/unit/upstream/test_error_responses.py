@@ -12,6 +12,7 @@ from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.coordination.leases import PATIENCE_S
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.error_responses import RETRY_QUOTA_S, RETRY_S, RETRY_S_MAX, OutageError, read_retry_s
+from mirror.upstream.health import IN_VAIN_S
 from mirror.upstream.source import Upstream
 from tests.serving import answering, scripted
 
@@ -65,5 +66,5 @@ async def test_a_registry_that_has_had_enough_is_left_alone(
     assert (type(raised.value), raised.value.retry_s) == (failure, seconds)
 
 
-def test_nobody_waits_for_a_registry_that_does_not_say_for_how_long() -> None:
-    assert RETRY_QUOTA_S > PATIENCE_S, "the herd sends runtimes to the registry at once"
+def test_nodes_wait_out_a_first_429_and_fall_back_at_once_when_the_limit_lasts() -> None:
+    assert RETRY_QUOTA_S < PATIENCE_S < IN_VAIN_S

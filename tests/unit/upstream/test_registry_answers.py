@@ -13,7 +13,7 @@ import pytest
 from mirror.core.content import verification
 from mirror.core.content.listings import ListingRequest
 from mirror.core.content.source import Request, read_all
-from mirror.core.errors import CorruptError, RefusedError, UnavailableError
+from mirror.core.errors import CorruptError, NotFoundError, RefusedError, UnavailableError
 from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
@@ -297,8 +297,9 @@ async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
 
     async with scripted(cache) as first, scripted(wanting("Bearer b", giving(LAYER))) as registry:
         async with behind(first.url, registry.url) as upstream:
-            for _ in range(2):
-                assert await read(upstream, blob(LAYER, authorization="Bearer b")) == LAYER
+            assert await read(upstream, blob(LAYER, authorization="Bearer b")) == LAYER
+            with pytest.raises(NotFoundError, match="no login"):
+                await upstream.open(blob(LAYER, authorization="Bearer b"))
     assert [heard.headers.get("Authorization") for heard in first.heard] == [None, None]
 
 

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.p2p.cluster.keys import Known
 from mirror.pull.authorization import Authorization
 from mirror.pull.outages.detection import RECHECK_S, Outages
-from mirror.pull.outages.token_servers import TokenServers
 from mirror.pull.outages.verdict import Result
-from mirror.pull.outages.waiting import SILENT_BUDGET_S
-from mirror.pull.policy import Authorize, Policy, Refused, RegistryPolicy, Unreachable
-from mirror.pull.tag_resolution import BUDGET_S, Tags
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Unreachable
+from mirror.pull.tag_resolution import Tags
 from mirror.upstream.connecting import ConnectError
 from mirror.upstream.endpoints import RuntimeTls
-from mirror.upstream.error_responses import OutageError, TokenServerError
-from mirror.upstream.health import LATELY_S, Condition
+from mirror.upstream.error_responses import OutageError
+from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S, Condition
 from mirror.upstream.urls import Url
 from tests.gating import Alone, Heard
 from tests.simulated_time import run
@@ -74,7 +72,6 @@ class Machine:
         self.heard = Heard({Tag("v1"): Known(OLD, 1)})
         self.outages = Outages(self, self, lambda *_: self.pulled_directly)
         self.authorization = Authorization(self, lambda: policy, clock=lambda: 9.0, key=b"k", outages=self.outages)
-        self.token_servers = TokenServers(self, self.outages, lambda: policy)
         self.tags = Tags(
             Objects(),
             Alone(self),
@@ -84,7 +81,6 @@ class Machine:
             remember=self.heard.remember,
             clock=lambda: 9.0,
             outages=self.outages,
-            token_servers=self.token_servers,
         )
 
     async def resolve(self, request):
@@ -150,6 +146,8 @@ NO_OUTAGE = {
     "podman may see the CA's file": Machine(caused_by(FileNotFoundError()), Result.UNKNOWN),
     "only a mirror is allowed, and the agent lacks its CA": Machine(runtime=Result.FAILED, mirror_is_untrusted=True),
     "the same behind a firewall that drops": Machine(TIMED_OUT, agent_s=5.5, runtime_s=NEVER, mirror_is_untrusted=True),
+    "a gateway answers probes, and the tag is slow": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
+    "the runtime's proxy needs 12 seconds": Machine(TIMED_OUT, agent_s=5.5, runtime_s=12),
     "nerdctl has pulled without the agent": Machine(runtime=Result.UNKNOWN, pulled_directly=True),
 }
 OUTAGE = {
@@ -161,7 +159,6 @@ OUTAGE = {
     "both get 503": Machine(STATUS_503, Result.FAILED),
     "both get 503 behind a custom CA": Machine(STATUS_503, Result.LISTENING),
     "503 behind a gateway that still asks for a login": Machine(STATUS_503, answers_probe=True),
-    "a hang behind such a gateway": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
     "an air gap with a mirror that lacks the tag": Machine(mirror_is_up=True),
     "the certificate has expired": Machine(EXPIRED, Result.UNKNOWN),
     "only pulls with credentials end in EOF": Machine(EOF, answers_probe=True),
@@ -178,26 +175,22 @@ def test_the_tag_is_left_to_the_runtime_when(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OUTAGE)
-def test_an_outage_is_served_at_most_a_second_later_and_then_without_a_wait(name: str) -> None:
+def test_an_outage_is_served_and_only_its_first_pull_waits_long(name: str) -> None:
     async def scene(machine: Machine) -> None:
-        digest, seconds = await machine.pull()
-        assert digest == OLD
-        assert seconds < min(machine.agent_s, BUDGET_S) + 1
-        await asyncio.sleep(2)
-        if machine.agent_s < BUDGET_S:  # as `mirror.upstream.dns` does
-            machine.agent_s = 0.01
-        digest, seconds = await machine.pull()
-        assert digest == OLD
-        assert seconds < SILENT_BUDGET_S + 0.02
+        for silence_s in (WAIT_S, SHORT_WAIT_S, SHORT_WAIT_S):
+            digest, seconds = await machine.pull()
+            assert digest == OLD
+            assert seconds == pytest.approx(silence_s, abs=0.2) if machine.failure is TIMED_OUT else seconds < 2
+            await asyncio.sleep(2)
         await asyncio.sleep(20)
         assert not machine.condition.cut_off
 
     play(OUTAGE[name], scene)
 
 
-def test_a_check_from_just_before_the_agent_was_cut_off_does_not_count() -> None:
+def test_a_check_from_just_before_the_agent_was_cut_off_is_not_reused() -> None:
     async def scene(machine: Machine) -> None:
-        machine.outages.diagnose(REPOSITORY, EOF)
+        await machine.outages.is_outage(REPOSITORY, EOF)
         await asyncio.sleep(0.5)
         machine.failure = STATUS_503
         assert (await machine.pull())[0] is None
@@ -211,7 +204,7 @@ def test_a_rate_limit_is_not_checked() -> None:
 
 
 def test_a_registry_that_answers_is_not_checked() -> None:
-    machine = Machine(None, agent_s=1.5)
+    machine = Machine(None, agent_s=4)
     assert (play(machine)[0], machine.probes) == (NEW, [])
 
 
@@ -290,14 +283,6 @@ def test_probes_get_rarer_as_an_outage_lasts_and_the_next_failure_is_checked_at_
     play(Machine(runtime=Result.FAILED), scene)
 
 
-def test_a_slow_registry_is_probed_once() -> None:
-    async def scene(machine: Machine) -> None:
-        assert [(await machine.pull())[0] for _ in range(10)] == [NEW] * 10
-        assert len(machine.probes) == 1
-
-    play(Machine(None, agent_s=3, runtime_s=9), scene)
-
-
 @pytest.mark.parametrize(("failure", "state"), [(None, State.UP), (REFUSED, None)])
 def test_without_pulls_an_outage_ends_or_expires(failure, state) -> None:
     async def scene(machine: Machine) -> None:
@@ -308,96 +293,3 @@ def test_without_pulls_an_outage_ends_or_expires(failure, state) -> None:
         assert getattr(machine.condition.status(REPOSITORY.registry), "state", None) is state
 
     play(Machine(runtime=Result.FAILED), scene)
-
-
-CHALLENGE = RefusedError(401, (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),))
-TOKEN_503 = TokenServerError("503", 1.5)
-
-
-@dataclass
-class WithTokens(Machine):
-    """The registry sends a challenge. The agent's request for a token ends in `token_failure` after `token_s`."""
-
-    failure: Exception = field(default_factory=lambda: CHALLENGE)
-    token_failure: Exception | None = None
-    token_s: float = 0.01
-    token_requests: int = 0
-
-    async def try_token(self, registry, challenge):
-        self.token_requests += 1
-        await asyncio.sleep(self.token_s)
-        if self.token_failure:
-            raise self.token_failure
-
-    async def probe(self, repository, tag):
-        await asyncio.sleep(self.token_s)
-        return self.token_failure
-
-    async def greet(self, registry, authorization):
-        raise self.failure
-
-    async def pull(self, request=V1):
-        """The digest or the status that the client gets, and the time that took."""
-        loop = asyncio.get_running_loop()
-        begun_at = loop.time()
-        try:
-            answer = (await self.tags.resolve(request)).digest
-        except RefusedError as refusal:
-            answer = refusal.status
-        return answer, loop.time() - begun_at
-
-
-@pytest.mark.parametrize(
-    ("machine", "answer", "first_s"),
-    [
-        (WithTokens(token_failure=TOKEN_503, runtime=Result.FAILED), OLD, 0.2),
-        (WithTokens(token_failure=TOKEN_503, runtime=Result.UNKNOWN), OLD, 0.2),
-        (WithTokens(token_s=NEVER, runtime_s=NEVER), OLD, BUDGET_S + 1),
-        (WithTokens(token_failure=TOKEN_503), 401, 0.2),
-        (WithTokens(token_s=NEVER), 401, 1),
-        (WithTokens(token_failure=RefusedError(403)), 401, 0.2),
-    ],
-)
-def test_a_token_server_is_down_only_if_it_fails_the_runtime_too_and_no_pull_waits_twice(machine, answer, first_s):
-    async def scene(machine: WithTokens) -> None:
-        for seconds_max in (first_s, *[SILENT_BUDGET_S + 0.02] * 20):
-            pulled, seconds = await machine.pull()
-            assert (pulled, seconds < seconds_max) == (answer, True)
-            await asyncio.sleep(2)
-        assert len(machine.probes) < 8
-        assert not machine.condition.cut_off
-        if answer == OLD:
-            await machine.token_servers.greet(REPOSITORY.registry, None)
-        else:
-            with pytest.raises(RefusedError):
-                await machine.token_servers.greet(REPOSITORY.registry, None)
-
-    play(machine, scene)
-
-
-def test_a_healthy_pull_costs_one_token_request_and_only_the_first_waits_for_it() -> None:
-    async def scene(machine: WithTokens) -> None:
-        assert [(await machine.pull())[1] for _ in range(3)] == pytest.approx([0.6, 0.3, 0.3], abs=0.01)
-        assert (machine.token_requests, machine.probes) == (3, [])
-
-    play(WithTokens(agent_s=0.3, token_s=0.3), scene)
-
-
-def test_a_slow_token_server_is_no_outage() -> None:
-    assert play(WithTokens(token_s=4, runtime_s=8), WithTokens.pull)[0] == 401
-
-
-@pytest.mark.parametrize(
-    ("failures", "authorization"),
-    [({}, "Bearer token"), ({"failure": RefusedError(403)}, None), ({"token_failure": RefusedError(401)}, None)],
-)
-def test_a_refusal_stays_one_without_the_rule_and_for_a_protected_registry(failures, authorization, caplog) -> None:
-    def pull(**rules):
-        machine = WithTokens(**failures)
-        machine.token_for_anybody = machine.try_token
-        return play(machine, lambda _: machine.pull(replace(V1, authorization=authorization)), **rules)[0]
-
-    assert pull() in {401, 403}
-    assert pull(refused=Refused.KEEP, authorize=Authorize.UPSTREAM) in {401, 403}
-    assert pull(refused=Refused.KEEP) == OLD
-    assert 'because of refused = "keep"' in caplog.text

@@ -1,0 +1,162 @@
+"""The agent's own logins for caches (`cache_auth_file`), and the caches that refuse it for lack of one.
+
+A *cache* is a configured endpoint of a registry on another host than the registry's own. The agent logs in there for
+clients that bring no credentials, so every client on the node gets what that login may pull. The password and its
+tokens go only to the cache. A token server on another host or port gets the password only if the file has the same
+login for it. The login is never used for a protected registry, on its host, or to prove that an object is public.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.oci import Repository
+from mirror.upstream.challenge import Challenge
+from mirror.upstream.endpoints import read_host
+from mirror.upstream.error_responses import is_caused_by
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Hashable
+
+    from mirror.core.http_client.response import Response
+    from mirror.upstream.endpoints import Endpoint, Registries
+
+    FindLogin = Callable[[Repository], Awaitable[str | None]]
+    """Returns the Basic header for a repository on a cache, if the file has one."""
+
+log = logging.getLogger("mirror.caches")
+
+KEEP_S: Final = 300.0
+"""How long a token or password is reused, and how long a refused password is not tried: caches lock such accounts."""
+ENTRIES_MAX: Final = 4096
+LOGIN_S: Final = 5.0
+"""A runtime that has not logged in this long after a cache's challenge has no login that it would send to the agent."""
+
+
+@dataclass(slots=True)
+class _Cache:
+    has_served: bool = False
+    refuses: bool = False
+    is_logged: bool = False
+    timer: asyncio.TimerHandle | None = None
+
+
+class CacheLogins:
+    """`get_token` sends a token request, with a registry's name, a challenge and the Basic header."""
+
+    def __init__(
+        self,
+        registries: Registries,
+        find_login: FindLogin | None,
+        get_token: Callable[[str, Challenge, str], Awaitable[str]],
+    ) -> None:
+        self._registries = registries
+        self._find_login = find_login
+        self._get_token = get_token
+        self._caches: dict[str, _Cache] = {}
+        self._headers: dict[Hashable, tuple[float, str]] = {}
+        self._refused: dict[Hashable, tuple[float, str]] = {}
+
+    @property
+    def refusing(self) -> list[str]:
+        """The hosts of the caches whose latest answer was a refusal for lack of a login."""
+        return [host for host, cache in self._caches.items() if cache.refuses]
+
+    def served(self, endpoint: Endpoint) -> None:
+        """Record that a cache has served a request."""
+        cache = self._caches.setdefault(read_host(endpoint.url), _Cache())
+        if cache.timer:
+            cache.timer.cancel()
+        cache.has_served, cache.refuses, cache.timer = True, False, None
+
+    def refused(self, registry: str, endpoint: Endpoint, *, is_final: bool) -> bool:
+        """Record a cache's 401 or 403, which `is_final` unless a login may follow. Returns whether it ever served."""
+        host = read_host(endpoint.url)
+        cache = self._caches.setdefault(host, _Cache())
+
+        def report() -> None:
+            if not cache.is_logged:
+                log.warning(
+                    "the cache %s refuses the agent for lack of a login, so the runtime resolves the tags of %s itself "
+                    "and fetches what no node has. Give the agent a login in cache_auth_file (chart: cachePullSecret)",
+                    *(host, registry),
+                )
+            cache.refuses = cache.is_logged = True
+
+        if is_final and not cache.has_served:
+            report()
+        elif cache.timer is None:
+            cache.timer = asyncio.get_running_loop().call_later(LOGIN_S, report)
+        return cache.has_served
+
+    async def send(
+        self, repository: Repository, endpoint: Endpoint, send: Callable[[str | None], Awaitable[Response]]
+    ) -> Response:
+        """Send an anonymous client's request, with the agent's login if the endpoint is a cache that asks for one."""
+        if self._find_login is None or not self._registries.is_cache(repository.registry, endpoint):
+            return await send(None)
+        key = endpoint.url, repository
+        response = await send(_get(self._headers, key))
+        if response.status != 401 or response.other_origin:
+            return response
+        try:
+            login = await self._log_in(repository, endpoint, Challenge.find(response.headers.items()))
+        except BaseException:
+            response.close()
+            raise
+        if login is None:
+            self._headers.pop(key, None)
+            return response
+        response.close()
+        response = await send(login)
+        if response.status != 401 or response.other_origin:
+            _put(self._headers, key, login)
+        elif login.startswith("Basic "):
+            self._pause(endpoint, login, "it answered 401")
+        return response
+
+    async def _log_in(self, repository: Repository, endpoint: Endpoint, challenge: Challenge | None) -> str | None:
+        """The header that answers a cache's challenge; None if the agent cannot log in."""
+        assert self._find_login is not None
+        path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
+        name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
+        host = read_host(endpoint.url)
+        password = await self._find_login(Repository(host, name))
+        if password is None or _get(self._refused, (endpoint.url, password)):
+            return None
+        if challenge is None:
+            return password
+        server = read_host(challenge.realm)
+        if endpoint.url.startswith("https:") and not challenge.realm.startswith("https:"):
+            self._pause(endpoint, password, "its token server has no TLS")
+        elif server != host and await self._find_login(Repository(server, name)) != password:
+            self._pause(endpoint, password, f"its token server is {server}, and the file lacks that login for it")
+        else:
+            try:
+                return f"Bearer {await self._get_token(repository.registry, challenge, password)}"
+            except UnavailableError as error:  # the runtime gets the challenge, and may reach that server
+                if is_caused_by(error, RefusedError):
+                    self._pause(endpoint, password, str(error))
+        return None
+
+    def _pause(self, endpoint: Endpoint, password: str, why: str) -> None:
+        _put(self._refused, (endpoint.url, password), why)
+        message = "cannot log in to the cache %s, and will not try for %.0f s: %s. Check the login in cache_auth_file"
+        log.warning(message, read_host(endpoint.url), KEEP_S, why)
+
+
+def _get(entries: dict[Hashable, tuple[float, str]], key: Hashable) -> str | None:
+    ends_at, value = entries.get(key, (0.0, None))
+    return value if ends_at > asyncio.get_running_loop().time() else None
+
+
+def _put(entries: dict[Hashable, tuple[float, str]], key: Hashable, value: str) -> None:
+    entries.pop(key, None)
+    entries[key] = asyncio.get_running_loop().time() + KEEP_S, value
+    if len(entries) > ENTRIES_MAX:
+        del entries[next(iter(entries))]

@@ -1,0 +1,187 @@
+"""Asks a registry's other mirrors, such as a company's cache, and then the registry.
+
+A mirror that fails is skipped. But the runtime also uses the mirrors that its own files name, perhaps with a login that
+the agent never sees. The agent must not skip such a cache where the runtime would not:
+
+| the cache | the agent |
+|---|---|
+| challenges an anonymous client | relays the challenge, so that the runtime logs in there (`mirror.upstream.logins`) |
+| still answers 401 or 403 | leaves the request to the runtime |
+| answers 429 | repeats the request |
+| is late with a tag, and answers `/v2/` | waits, because it may be copying the image |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, TypeVar
+from urllib.parse import urlsplit
+
+from mirror.core.content.http_response import reason
+from mirror.core.content.signature_lookups import is_signature_lookup
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
+from mirror.core.oci import Digest
+from mirror.upstream.endpoints import read_host
+from mirror.upstream.error_responses import LoginMissingError, is_caused_by, lacks_ca, not_allowed
+from mirror.upstream.health import Contact, Server
+from mirror.upstream.logins import Logins
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Request
+    from mirror.upstream.cache_logins import CacheLogins
+    from mirror.upstream.endpoints import Endpoint, Registries
+    from mirror.upstream.health import Condition
+
+T = TypeVar("T")
+Ask = Callable[["Endpoint", "Request"], Awaitable[T]]
+
+MIRROR_S_MAX: Final = 4.0
+"""How long a mirror may take to answer. A higher value leaves less time for the registry behind it."""
+PING_AFTER_S: Final = 1.0
+"""When the agent checks whether a late cache is up: before the end of the shortest wait for a tag."""
+PAUSES_S: Final = (0.05,) * 5
+"""The pauses after a cache's 429, as in containerd."""
+
+
+class _LateError(UnavailableError):
+    """A cache that is up did not resolve a tag in the time that a client waits."""
+
+
+class Mirrors:
+    """`ping` requests `/v2/` of a registry's mirror, and raises `UnavailableError` if there is no answer."""
+
+    def __init__(
+        self,
+        registries: Registries,
+        health: Condition,
+        caches: CacheLogins,
+        ping: Callable[[str, Endpoint], Awaitable[None]],
+    ) -> None:
+        self._registries = registries
+        self._health = health
+        self._caches = caches
+        self._ping = ping
+        self._logins = Logins()
+
+    async def first(self, request: Request, ask: Ask[T]) -> T:
+        """The first usable response of the registry's mirrors, or else that of the registry.
+
+        A mirror's content is verified here if possible: a caller that hashes it later could not try the next mirror.
+        """
+        registry = request.repository.registry
+        *mirrors, itself = self._registries.endpoints(registry)
+        for mirror in [] if request.past_mirrors else mirrors:
+            if mirror.resolves or isinstance(request.reference, Digest):
+                try:
+                    answer = await self._ask_in_time(mirror, replace(request, hashes=False), ask)
+                except (SourceError, TimeoutError) as error:
+                    self._skip_or_raise(mirror, request, error)
+                else:
+                    self._health.mirror_reached(registry)
+                    self._health.answered(registry)
+                    self._caches.served(mirror)
+                    return answer
+        if not (itself.resolves or isinstance(request.reference, Digest)):
+            raise not_allowed(registry)
+        if read_host(itself.url).endswith(".invalid"):  # RFC 6761 section 6.4; `skvaller doctor` pulls such a name
+            raise NotFoundError(f"{registry} does not exist")
+        if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
+            return await self._ask_itself(itself, request, ask)
+        try:
+            return await self._ask_itself(itself, replace(request, authorization=None), ask)
+        except RefusedError as refusal:
+            raise refusal.without_challenge() from refusal  # a runtime keeps its first challenge
+
+    async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
+        """Ask the last endpoint. It is a cache too if the runtime's files forbid the registry."""
+        try:
+            answer = await ask(itself, request)
+        except RefusedError as error:
+            wants_login = itself.lets_log_in and error.status in {401, 403} and not request.all_or_nothing
+            if wants_login and not self._caches.refused(request.repository.registry, itself, is_final=False):
+                raise LoginMissingError(error.status, error.headers, error.body) from error
+            raise
+        if itself.lets_log_in:
+            self._caches.served(itself)
+        return answer
+
+    def _skip_or_raise(self, mirror: Endpoint, request: Request, error: Exception) -> None:
+        """Record a mirror's failure, and raise the client's error if the next endpoint must not be asked."""
+        registry = request.repository.registry
+        if not isinstance(error, RefusedError):
+            if mirror.resolves and lacks_ca(error):
+                why = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
+                self._health.mirror_untrusted(registry, why, mirror.url)
+            if isinstance(error, _LateError):
+                raise error
+            return
+        self._health.mirror_refused(registry, error.status)
+        self._health.mirror_reached(registry, mirror.url)
+        if error.status == 404 and is_signature_lookup(request):
+            raise error  # Docker would ask no further either
+        if error.status not in {401, 403} or request.all_or_nothing:
+            return
+        may_log_in = request.authorization is None and _offers_login(mirror, request, error)
+        has_served = self._caches.refused(registry, mirror, is_final=not may_log_in)
+        if may_log_in:
+            raise error if has_served else LoginMissingError(error.status, error.headers, error.body)
+        if self._registries.is_runtimes(registry, mirror):
+            # If the cache has served before, it may be broken, and `refused = "keep"` has to see its refusal.
+            lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
+            raise error.without_challenge() if has_served else lacks_login
+
+    async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
+        """Ask a mirror. For a tag at a cache, the time limit is lifted if the cache is up and does not hang."""
+        registry = request.repository.registry
+        if not may_be_slow(mirror, request):
+            return await self._ask(mirror, request, ask)
+
+        async def lift_limit() -> None:
+            await asyncio.sleep(PING_AFTER_S)
+            with suppress(UnavailableError):
+                await self._ping(registry, mirror)
+                self._health.timed_out(registry, Server.MIRRORS, Contact.SLOW, PING_AFTER_S)
+                if not (limit.expired() or self._health.hangs(registry, Server.MIRRORS)):
+                    limit.reschedule(None)
+                    slow.enter_context(self._health.waiting_for_mirror(registry))
+
+        with ExitStack() as slow:
+            async with asyncio.timeout(MIRROR_S_MAX) as limit:
+                slow.callback(asyncio.create_task(lift_limit()).cancel)
+                try:
+                    return await self._ask(mirror, request, ask)
+                except UnavailableError as error:
+                    if limit.when() is None and is_caused_by(error, TimeoutError):
+                        raise _LateError(str(error)) from error
+                    raise
+
+    async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
+        for pause_s in PAUSES_S if mirror.lets_log_in else ():
+            with suppress(OverQuotaError):
+                return await self._ask_once(mirror, request, ask)
+            await asyncio.sleep(pause_s)
+        return await self._ask_once(mirror, request, ask)
+
+    async def _ask_once(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
+        """Ask a mirror anonymously, and with the client's credentials if it requires them and may see them."""
+        if self._logins.place(request.authorization) != mirror.url:
+            try:
+                return await ask(mirror, replace(request, authorization=None))
+            except RefusedError as refusal:
+                can_log_in = request.authorization is not None and _offers_login(mirror, request, refusal)
+                if not (can_log_in and self._logins.claim(mirror.url, request.authorization)):
+                    raise
+        return await ask(mirror, request)
+
+
+def may_be_slow(mirror: Endpoint, request: Request) -> bool:
+    """Whether `Mirrors` limits the time of this request itself: that is so for a tag at one of the runtime's caches."""
+    return mirror.lets_log_in and not isinstance(request.reference, Digest)
+
+
+def _offers_login(mirror: Endpoint, request: Request, refusal: RefusedError) -> bool:
+    """Whether the runtime would log in at a mirror that refused it, if there were no agent."""
+    return refusal.has_challenge and mirror.lets_log_in and not request.all_or_nothing

@@ -1,0 +1,238 @@
+"""Single errors, slow answers and outages, from the first request of a pull to its verdict."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from mirror.ci.tokens import Tokens
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.p2p.cluster.keys import Known
+from mirror.pull.outages.token_servers import TEST_INTERVAL_S, TESTS_BURST
+from mirror.pull.policy import Authorize, Refused
+from mirror.upstream.health import HANGS_S, LATELY_S, SHORT_WAIT_S, WAIT_S
+from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, REGISTRY, World, play
+from tests.unit.pull.test_tag_resolution import NEW, OLD, V1
+
+
+@pytest.mark.parametrize(
+    "troubles", [[429] * 5, [503], [500, 503, 504], ["reset"] * 4, ["refused"], [19.0], [429, 4.0]]
+)
+def test_a_pull_gets_the_new_image_after_trouble_that_a_runtime_survives(troubles) -> None:
+    async def scene(world: World) -> None:
+        world.meets("tag", *troubles)
+        assert await world.pull() == NEW
+
+    play(scene)
+
+
+@pytest.mark.parametrize(("trouble", "tries"), [(429, 6), (503, 2), ("refused", 2), ("reset", 6)])
+def test_each_pull_of_an_outage_makes_its_own_tries(trouble, tries) -> None:
+    async def scene(world: World) -> None:
+        world.fails(trouble, "tag")
+        for pulls in (1, 2, 3):
+            await world.pull()
+            assert world.requests["tag"] == pulls * tries
+
+    play(scene, challenge="")
+
+
+@pytest.mark.parametrize("kinds", [(), ("tag", "probe"), ("token",)], ids=["black hole", "backend", "token server"])
+def test_silence_costs_the_long_wait_once_and_again_after_an_answer_or_a_quiet_time(kinds) -> None:
+    async def scene(world: World) -> None:
+        async def waits_s(count: int) -> list[int]:
+            world.fails(FOREVER if kinds else "dropped", *kinds)
+            seconds = []
+            for _ in range(count):
+                await asyncio.sleep(2)
+                assert await world.pull() == OLD
+                seconds.append(round(world.took_s))
+            return seconds
+
+        assert await waits_s(3) == [WAIT_S, SHORT_WAIT_S, SHORT_WAIT_S]
+        world.fails(None)
+        assert await world.pull() == NEW
+        assert await waits_s(2) == [WAIT_S, SHORT_WAIT_S]
+        await asyncio.sleep(2 * LATELY_S)  # until then, the agent's own probes keep the outage current
+        assert await waits_s(1) == [WAIT_S]
+
+    play(scene)
+
+
+def test_a_slow_answer_right_after_a_black_hole_is_waited_for() -> None:
+    async def scene(world: World) -> None:
+        world.fails("dropped")
+        assert [await world.pull() for _ in range(40)] == [OLD] * 40
+        world.meets("tag", 8.0)
+        assert await world.pull() == NEW
+
+    play(scene)
+
+
+@pytest.mark.parametrize("challenge", [BEARER, ""])
+@pytest.mark.parametrize("retry_s", [HANGS_S - WAIT_S, 300])
+def test_a_registry_that_answers_only_probes_is_down_after_a_minute(challenge, retry_s) -> None:
+    async def scene(world: World) -> None:
+        world.fails(FOREVER, "tag")
+        assert await world.pull() == LEFT
+        await asyncio.sleep(retry_s)
+        assert (await world.pull(), round(world.took_s)) == (OLD, SHORT_WAIT_S)
+        world.fails(None)
+        assert await world.pull() == NEW
+        world.fails(FOREVER, "tag")
+        assert await world.pull() == LEFT
+
+    play(scene, challenge=challenge)
+
+
+@pytest.mark.parametrize("kind", ["tag", "cache"])
+def test_a_cache_that_copies_for_40_seconds_after_each_push_never_causes_an_old_image(kind) -> None:
+    async def scene(world: World) -> None:
+        now = asyncio.get_running_loop().time
+        for _ in range(3):
+            copied_at = now() + 40
+            is_blocked = {"challenge": "refused" if kind == "cache" else None}
+            world.trouble = lambda each, at=copied_at, others=is_blocked: (
+                max(at - now(), 0.0) if each == kind else others.get(each)
+            )
+            assert [await world.pull(), await world.pull()] in ([LEFT, LEFT], [LEFT, NEW])
+            await asyncio.sleep(120)
+
+    play(scene, has_cache=kind == "cache")
+
+
+@pytest.mark.parametrize("troubles", [[12.0], [429] * 5])
+def test_the_registry_is_not_asked_while_the_runtime_would_stay_with_its_cache(troubles) -> None:
+    async def scene(world: World) -> None:
+        world.meets("cache", *troubles)
+        assert await world.pull() == NEW
+        assert (world.requests["tag"], world.requests["token"]) in {(0, 0), (0, 1)}
+
+    play(scene, has_cache=True)
+
+
+def test_a_cache_is_skipped_at_once_if_it_is_silent_and_after_a_minute_if_it_hangs() -> None:
+    async def scene(world: World) -> None:
+        world.fails(FOREVER, "cache", "ping")
+        assert await world.pull() == NEW
+        world.fails(FOREVER, "cache")
+        assert await world.pull() == LEFT
+        await asyncio.sleep(HANGS_S)
+        assert await world.pull() == NEW
+
+    play(scene, has_cache=True, challenge="")
+
+
+@pytest.mark.parametrize("status", [401, 403])
+@pytest.mark.parametrize("rule", Refused)
+def test_a_cache_that_never_accepted_the_agent_is_no_outage_even_with_the_rule(status, rule) -> None:
+    async def scene(world: World) -> None:
+        world.trouble = lambda kind: status if kind == "cache" else "refused"
+        assert await world.pull() == LEFT
+        assert world.requests["challenge"] == 0
+
+    play(scene, has_cache=True, refused=rule)
+
+
+@pytest.mark.parametrize("trouble", [503, "refused", "dropped", FOREVER])
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_a_token_server_is_down_only_if_it_fails_the_runtime_too(trouble, has_proxy) -> None:
+    async def scene(world: World) -> None:
+        world.fails(trouble, "token")
+        world.has_proxy = has_proxy
+        for seconds_max in (1.2, *[0.5] * 9) if has_proxy else (WAIT_S + 1, *[SHORT_WAIT_S + 1] * 9):
+            assert await world.pull() == (NEW if has_proxy else OLD)
+            assert world.took_s < seconds_max
+            await asyncio.sleep(2)
+        assert not world.condition.cut_off
+        if not has_proxy:
+            await world.token_servers.greet(REGISTRY, None)
+            world.fails(None)
+            await asyncio.sleep(2)
+            with pytest.raises(RefusedError):
+                await world.token_servers.greet(REGISTRY, None)
+
+    play(scene)
+
+
+@pytest.mark.parametrize(("apart_s", "tests_max"), [(0, 1), (0.5, 1), (2, TESTS_BURST + 70 / TEST_INTERVAL_S)])
+def test_a_working_token_server_is_rarely_tested(apart_s, tests_max) -> None:
+    async def scene(world: World) -> None:
+        async def pull(number: int):
+            await asyncio.sleep(number * apart_s)
+            return await world.pull()
+
+        assert await asyncio.gather(*map(pull, range(30))) == [NEW] * 30
+        assert world.requests["token"] <= tests_max
+
+    play(scene)
+
+
+def test_the_pull_after_a_challenge_that_no_token_followed_tests_the_token_server() -> None:
+    async def scene(world: World) -> None:
+        await world.pull()
+        world.fails(503, "token")
+        assert await world.pull(gets_token=False) == 401
+        await asyncio.sleep(2)
+        assert await world.pull(gets_token=False) == OLD
+
+    play(scene)
+
+
+@pytest.mark.parametrize(
+    ("status", "kind", "challenge"),
+    [
+        (401, "tag", BEARER),
+        (403, "challenge", BEARER),
+        (401, "token", BEARER),
+        (429, "token", BEARER),
+        (0, "", "Basic"),
+    ],
+)
+def test_a_refusal_is_an_outage_only_with_the_rule_and_never_for_a_protected_registry(status, kind, challenge, caplog):
+    async def scene(world: World):
+        world.fails(status, kind)
+        return await world.pull(gets_token=kind == "tag")
+
+    assert play(scene, challenge=challenge) in {401, 403}
+    assert play(scene, challenge=challenge, refused=Refused.KEEP) == OLD
+    assert status == 429 or 'because of refused = "keep"' in caplog.text
+    if challenge == BEARER and kind != "token":
+        assert play(scene, refused=Refused.KEEP, authorize=Authorize.UPSTREAM) in {401, 403}
+
+
+def test_with_the_rule_a_basic_challenge_is_relayed_while_passwords_follow() -> None:
+    async def scene(world: World) -> None:
+        world.token_servers.authenticated(REGISTRY)
+        for answer, has_password in ((NEW, True), (401, False), (OLD, False)):
+            await asyncio.sleep(2)
+            assert await world.pull(gets_token=has_password) == answer
+
+    play(scene, challenge="Basic", refused=Refused.KEEP)
+
+
+@pytest.mark.parametrize("authorize", Authorize)
+@pytest.mark.parametrize(
+    ("kind", "troubles", "answer"),
+    [
+        ("token", [503], NEW),
+        ("tag", [429], NEW),
+        ("tag", [FOREVER], LEFT),
+        ("token", [401], LEFT),
+        ("token", [503] * 99, OLD),
+        ("challenge", ["refused"] * 99, OLD),
+    ],
+)
+def test_a_job_agent_needs_the_same_evidence(kind, troubles, answer, authorize) -> None:
+    async def scene(world: World):
+        world.heard.tags[V1.reference] = Known(OLD, 1)
+        world.meets(kind, *troubles)
+        tokens = Tokens(lambda repository, challenge, _: world.token_for_anybody(repository.registry, challenge))
+        try:
+            return (await world.tags.resolve(V1, tokens.ask)).digest
+        except UnavailableError:
+            return LEFT
+
+    if authorize is Authorize.OPEN or answer != LEFT:
+        assert play(scene, authorize=authorize) == answer

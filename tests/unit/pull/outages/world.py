@@ -1,0 +1,165 @@
+"""An agent's real tag resolution, registry client and health, in simulated time. Only the network is a fake."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+from multidict import CIMultiDict
+
+from mirror.core.errors import RefusedError, SourceError
+from mirror.core.oci import OCI_INDEX
+from mirror.p2p.cluster.keys import Known
+from mirror.pull.authorization import Authorization
+from mirror.pull.outages.detection import Outages
+from mirror.pull.outages.probes import PREFIX, PULL_S_MAX
+from mirror.pull.outages.token_servers import TokenServers
+from mirror.pull.outages.verdict import Result
+from mirror.pull.policy import Policy, RegistryPolicy
+from mirror.pull.tag_resolution import Tags
+from mirror.upstream.connecting import ConnectError
+from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
+from mirror.upstream.error_responses import OutageError
+from mirror.upstream.source import CONNECT_TIMEOUT_S, READ_TIMEOUT_S, Upstream
+from mirror.upstream.urls import Url
+from tests.gating import Alone, Heard
+from tests.simulated_time import run
+from tests.unit.pull.test_tag_resolution import NEW, OLD, REPOSITORY, V1, Objects
+
+REGISTRY = REPOSITORY.registry
+BEARER = 'Bearer realm="https://auth.test/token"'
+FOREVER = 1e6
+LEFT = "left to the runtime"
+"""What a pull gets if the agent steps aside."""
+
+
+@dataclass
+class Response:
+    status: int
+    headers: CIMultiDict = field(default_factory=CIMultiDict)
+    body: bytes = b""
+    other_origin: str = ""
+
+    def close(self) -> None:
+        pass
+
+    async def read_whole(self, bytes_max: int) -> bytes:
+        return self.body
+
+
+class World(Upstream):
+    """The cluster knows the tag as `OLD`, and the registry has `NEW`.
+
+    `trouble(kind)` returns what a request of the agent meets: None, a status, seconds of delay as a float, "refused",
+    "reset" or "dropped". The kinds are "challenge", "token", "tag", "probe", and with a cache "cache" and "ping".
+    The runtime meets the same trouble in its probes, unless it `has_proxy`.
+    """
+
+    def __init__(self, *, challenge: str = BEARER, has_cache: bool = False, **rules) -> None:
+        cache = ExistingHosts((Endpoint("https://cache.test", lets_log_in=True),) * has_cache)
+        super().__init__(Registries({}, {REGISTRY: cache}))
+        self.condition._clock = asyncio.get_running_loop().time
+        self.challenge, self.has_proxy, self.latency_s = challenge, False, 0.05
+        self.trouble = lambda _kind: None
+        self.requests = Counter()
+        policy = Policy({REGISTRY: RegistryPolicy(**rules)})
+        self.heard = Heard()
+        self.outages = Outages(self, self)
+        self.token_servers = TokenServers(self, self.outages, lambda: policy)
+        self.tags = Tags(
+            Objects(),
+            Alone(self),
+            Authorization(self, lambda: policy, clock=lambda: 9.0, key=b"k"),
+            self.heard,
+            lambda: policy,
+            remember=self.heard.remember,
+            clock=lambda: 9.0,
+            outages=self.outages,
+            token_servers=self.token_servers,
+        )
+
+    def meets(self, kind: str, *troubles) -> None:
+        """The next requests of this kind meet these troubles, one each."""
+        left = list(troubles)
+        self.trouble = lambda each: left.pop(0) if each == kind and left else None
+
+    def fails(self, trouble, *kinds: str) -> None:
+        """All requests of these kinds, or all requests, meet this trouble."""
+        self.trouble = lambda each: trouble if each in kinds or not kinds else None
+
+    async def pull(self, *, gets_token: bool = True):
+        """Resolve the tag as containerd does. Returns the digest, the status of a refusal, or `LEFT`."""
+        self.heard.tags[V1.reference] = Known(OLD, 1)
+        begun_at = asyncio.get_running_loop().time()
+        answer = await self._resolve(V1)
+        if answer == 401 and gets_token:
+            answer = await self._resolve(replace(V1, authorization="Bearer runtime"))
+        self.took_s = asyncio.get_running_loop().time() - begun_at
+        return answer
+
+    async def _resolve(self, request):
+        try:
+            return (await self.tags.resolve(request)).digest
+        except RefusedError as refusal:
+            return refusal.status
+        except SourceError:
+            return LEFT
+
+    async def ask(self, probe, url) -> Result:
+        """The runtime's probe."""
+        probe.has_begun = True
+        for kind in ("challenge", "token", "probe"):
+            trouble = None if self.has_proxy else self.trouble(kind)
+            delay_s = FOREVER if trouble == "dropped" else trouble if isinstance(trouble, float) else 0
+            await asyncio.sleep(min(self.latency_s + delay_s, PULL_S_MAX))
+            if trouble is not None and not 0 < delay_s < PULL_S_MAX and trouble not in {401, 403}:
+                return Result.FAILED
+        return Result.ANSWERED
+
+    async def _exchange(self, method, server, endpoint, path, headers) -> Response:
+        if "auth.test" in endpoint.url:
+            kind = "token"
+        elif "cache.test" in endpoint.url:
+            kind = "ping" if path == "/v2/" else "cache"
+        elif self.challenge and "Authorization" not in headers:
+            kind = "challenge"
+        else:
+            kind = "probe" if PREFIX in path else "tag"
+        self.requests[kind] += 1
+        trouble = self.trouble(kind)
+        await self._meet(trouble)
+        if isinstance(trouble, int):
+            return Response(trouble)
+        if kind == "challenge":
+            return Response(401, CIMultiDict({"WWW-Authenticate": self.challenge}))
+        if kind == "probe":
+            return Response(404)
+        found = {"Docker-Content-Digest": str(NEW), "Content-Type": OCI_INDEX, "Content-Length": "1"}
+        return Response(200, CIMultiDict(found), b'{"token": "agent"}')
+
+    async def _meet(self, trouble) -> None:
+        origin = Url.parse("https://registry.test").origin
+        delay_s = trouble if isinstance(trouble, float) else CONNECT_TIMEOUT_S * (trouble == "dropped")
+        await asyncio.sleep(min(self.latency_s + delay_s, READ_TIMEOUT_S))
+        if trouble == "dropped" or delay_s >= READ_TIMEOUT_S:
+            raise OutageError("no answer") from TimeoutError()
+        if trouble == "refused":
+            raise OutageError("refused") from ConnectError(origin, ConnectionRefusedError())
+        if trouble == "reset":
+            raise OutageError("reset") from ConnectionResetError()
+
+
+def play(scene, **options):
+    """Run `scene(world)` in simulated time. `options` are for `World`."""
+
+    async def played():
+        try:
+            return await scene(World(**options))
+        finally:
+            tasks = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    return run(played())
