@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 from mirror.core.content.manifest import descriptors
 from mirror.core.content.platforms import HERE, platform_of, preference
 from mirror.core.content.source import FirstOf, Request, read_all
-from mirror.core.errors import NotFoundError, RefusedError, SourceError
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import (
     ACCEPT,
     MANIFEST_BYTES_MAX,
@@ -34,7 +34,7 @@ from mirror.pull.outages.token_servers import rule_text
 from mirror.pull.policy import Refused
 from mirror.pull.tag_resolution import Knowledge, judge_deletion
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.error_responses import TokenServerError
+from mirror.upstream.error_responses import TokenServerError, is_caused_by
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -328,9 +328,9 @@ class _Anonymous:
                 raise
             try:
                 token = await self._get_token(request.repository.registry, challenge)
-            except TokenServerError:
-                raise
             except SourceError as error:
+                if isinstance(error, TokenServerError) and not is_caused_by(error, RefusedError, OverQuotaError):
+                    raise
                 raise refusal from error  # a private registry issues no anonymous token
             if token is None:
                 raise
