@@ -115,6 +115,10 @@ config: ""
 # A ConfigMap in the release's namespace with CA certificates for `registries`. It is mounted at /etc/skvaller/ca.
 caConfigMap: ""
 
+# A pull secret (kubernetes.io/dockerconfigjson) in the release's namespace, with logins for the caches in front of your
+# registries. With it a rollout costs such a cache one copy. Every pod can then run what these logins may pull.
+cachePullSecret: ""
+
 # Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager
 # creates it. All agents share the certificate, and its CA must sign nothing else. TLS needs several times the CPU per
 # byte.

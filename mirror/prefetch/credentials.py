@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.error_text import in_words
 from mirror.core.oci import DOCKER_HUB
+from mirror.core.threads import in_thread_or_here
 
 if TYPE_CHECKING:
     from mirror.core.oci import Repository
@@ -61,6 +62,12 @@ def find_login(file: Path | None, repository: Repository, setting: str = "prefet
             *(setting, file, repository.registry, cause, repository.registry, _ENTRY),
         )
     return login
+
+
+async def find_basic_header(file: Path | None, setting: str, repository: Repository) -> str | None:
+    """The Authorization header with a repository's credentials, or None. It reads the file in a thread."""
+    login = await in_thread_or_here(find_login, file, repository, setting) if file else None
+    return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}" if login else None
 
 
 def _read(file: Path, setting: str) -> dict[str, Any] | None:

@@ -136,6 +136,7 @@ class Upstream:
         connections_max: int | None = None,
         peer_bytes: Callable[[], int] = lambda: 0,
         ranges_rule: Callable[[str], bool | None] = lambda _registry: None,
+        *,
         find_login: FindLogin | None = None,
     ) -> None:
         self._registries = registries

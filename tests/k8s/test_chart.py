@@ -318,6 +318,16 @@ def test_images_to_prefetch_are_in_the_file_that_is_read_again_and_their_secret_
     assert str(settings.prefetch_auth_file) == f"{mount}/.dockerconfigjson"
 
 
+def test_the_login_for_caches_reaches_the_agents_of_nodes_and_no_job_agent() -> None:
+    pod = objects("--set=cachePullSecret=harbor")["DaemonSet"]["spec"]["template"]["spec"]
+    [volume] = [each["name"] for each in pod["volumes"] if each.get("secret", {}).get("secretName") == "harbor"]
+    [agent] = [each for each in pod["containers"] if each["name"] == "agent"]
+    [mount] = [each["mountPath"] for each in agent["volumeMounts"] if each["name"] == volume]
+    assert {"name": "SKVALLER_CACHE_AUTH_FILE", "value": f"{mount}/.dockerconfigjson"} in agent["env"]
+    [jobs] = [each for each in render("--set=cachePullSecret=harbor,jobs.enabled=true") if each["kind"] == "Deployment"]
+    assert "harbor" not in str(jobs)
+
+
 def test_the_configuration_file_reaches_the_agent_as_it_is(tmp_path: Path) -> None:
     text = '[registries."registry.corp"]\nauthorize = "upstream"\n'
     values = tmp_path / "values.yaml"

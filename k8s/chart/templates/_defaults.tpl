@@ -13,6 +13,7 @@ dualStack: false
 containerd: {enabled: true, imageGcPercent: 85}
 layoutBytesMax: 20G
 diskFreeMin: ""
+cachePullSecret: ""
 prefetch: {images: [], diskPercentMax: 75, pullSecret: "", rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0}
 push: {enabled: false, bytesMax: 10G, nodes: [], expiryDays: 0, registries: [], mirrorSets: false}
 jobs: {enabled: false, registries: [docker.io], pullSecret: "", replicas: 2, diskGigabytes: 20, pushNamespaces: [], resources: {}, nodeSelector: {}, tolerations: []}

@@ -109,6 +109,10 @@
 {{- end }}
 - name: SKVALLER_CONFIG
   value: /etc/skvaller/config/skvaller.toml
+{{- if .Values.cachePullSecret }}
+- name: SKVALLER_CACHE_AUTH_FILE
+  value: /etc/skvaller/cache/.dockerconfigjson
+{{- end }}
 {{- if .Values.peerTlsSecret }}
 - name: SKVALLER_PEER_CERTIFICATE
   value: /etc/skvaller/tls/tls.crt

@@ -134,6 +134,11 @@ spec:
             {{- end }}
             {{- end }}
             {{- with include "skvaller.settingsMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- if .Values.cachePullSecret }}
+            - name: cache-login
+              mountPath: /etc/skvaller/cache
+              readOnly: true
+            {{- end }}
             {{- if .Values.prefetch.pullSecret }}
             - name: pull
               mountPath: /etc/skvaller/pull
@@ -209,6 +214,14 @@ spec:
         - name: tmp
           emptyDir: {}
         {{- include "skvaller.settingsVolumes" . | nindent 8 }}
+        {{- with .Values.cachePullSecret }}
+        - name: cache-login
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0400
+            # Without this Secret the agent still starts, and leaves the cache to the runtime.
+            optional: true
+        {{- end }}
         {{- with .Values.prefetch.pullSecret }}
         - name: pull
           secret:

@@ -111,6 +111,7 @@ def describe_node(
     alone: Callable[[], str] = str,
     not_prefetched: Callable[[], list[dict[str, str]]] = list,
     settings_state: Callable[[], dict[str, Any]] = dict,
+    refusing_caches: Callable[[], list[str]] = list,
     cpu_shortage: Callable[[], Mapping[str, float] | None] = lambda: None,
 ) -> Callable[[], dict[str, Any]]:
     """Tells what an agent is and knows of others, without any secret. `condition` is that of the registries.
@@ -158,6 +159,7 @@ def describe_node(
             },
             "silent_registries": condition.silences(),
             "cut_off_registries": dict(condition.cut_off),
+            "refusing_caches": refusing_caches(),
             "slow_registries": condition.slow(),
             "dropped_messages": dict(counters.dropped),
             "conflicts": counters.conflicts,

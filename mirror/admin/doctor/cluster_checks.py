@@ -269,6 +269,15 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
             else "If the runtime has a proxy, run `skvaller install` again (in the chart: HTTPS_PROXY in extraEnv). "
             "Otherwise check the agent's name servers, and firewall rules for its service or pod.",
         )
+    for host in (facts.agent or {}).get("refusing_caches", ()):
+        yield Finding(
+            "registries",
+            Level.WARNING,
+            f"The cache {host} refuses the agent for lack of a login.",
+            "The runtime resolves its tags and fetches what no node has, so a rollout can cost a copy for each node.",
+            "Give the agent a login that may pull these images: set cache_auth_file to a Docker config.json (in the "
+            "chart: cachePullSecret). Every client on the node then gets what that login may pull.",
+        )
 
 
 def check_upstream(facts: NodeFacts) -> Iterator[Finding]:

@@ -366,6 +366,13 @@ class Settings:
         "containerd has another config_path.",
         default=Path("/etc/containerd/certs.d:/etc/docker/certs.d"),
     )
+    cache_auth_file: Path | None = option(
+        read_path,
+        "A Docker config.json with logins for the caches in front of your registries, such as Harbor. Set it if such a "
+        "cache requires a login, so that a rollout costs it one copy. Every client on the node then gets what the "
+        "login may pull. It is not used for protected registries, or by job agents.",
+        default=None,
+    )
 
     prefetch_images: tuple[str, ...] = option(
         read_images,

@@ -20,7 +20,9 @@ def directory() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.mark.parametrize("setting", ["secret_file", "page_token_file", "prefetch_auth_file", "job_auth_file"])
+@pytest.mark.parametrize(
+    "setting", ["secret_file", "page_token_file", "prefetch_auth_file", "job_auth_file", "cache_auth_file"]
+)
 def test_a_secret_is_exposed_when_others_can_read_or_change_it(directory: Path, setting: str) -> None:
     file = directory / "secret"
     file.write_text("x" * 40)

@@ -1,0 +1,151 @@
+"""The agent's own login for a cache: when it is used, where it goes, and what happens without it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.core.errors import NotFoundError, RefusedError
+from mirror.upstream import cache_logins
+from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries, read_host
+from mirror.upstream.source import Upstream
+from tests.serving import answering, scripted
+from tests.unit.upstream.test_registry_answers import LAYER, REGISTRY, blob, giving, read
+from tests.waiting import until
+
+PASSWORD, TOKEN = "Basic cm9ib3Q6d29yZA==", "Bearer robot"
+EMPTY = "Content-Length: 0"
+
+
+@asynccontextmanager
+async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=False):
+    """A cache that requires a login, the registry behind it, and an `other` server. Tests may change the attributes.
+
+    `protected` names the server whose host is protected. With `is_alone`, the runtime's files forbid the registry.
+    """
+    scene = SimpleNamespace(realm="", serve=giving(LAYER), issue=None, logins={})
+
+    async def issue(heard, writer) -> None:
+        status = "200 OK" if heard.headers.get("Authorization") == PASSWORD else "401 No"
+        await answering(status, ["Content-Length: 18"], b'{"token": "robot"}')(heard, writer)
+
+    async def cache(heard, writer) -> None:
+        if heard.path.startswith("/token"):
+            await (scene.issue or issue)(heard, writer)
+        elif heard.headers.get("Authorization") == (TOKEN if scheme == "Bearer" else PASSWORD):
+            await scene.serve(heard, writer)
+        else:
+            challenge = f'WWW-Authenticate: {scheme} realm="{scene.realm or scene.cache.url}/token"'
+            await answering("401 No", [challenge, EMPTY])(heard, writer)
+
+    async def other(heard, writer) -> None:
+        await (issue if heard.path.startswith("/token") else giving(LAYER))(heard, writer)
+
+    async def find_login(repository):
+        return scene.logins.get(repository.registry)
+
+    async with scripted(cache) as scene.cache, scripted(giving(LAYER)) as scene.registry:
+        async with scripted(other) as scene.other:
+            scene.host = read_host(scene.cache.url)
+            scene.logins[scene.host] = password
+            hosts = ExistingHosts(
+                (Endpoint(scene.cache.url, lets_log_in=True),), Endpoint(scene.registry.url), is_alone
+            )
+            registries = Registries({})
+            protected_name = {"registry": REGISTRY, "cache": scene.host}.get(protected)
+            known = {"other.test": (Endpoint(scene.other.url),)}  # so the address guard allows it
+            registries.replace(known, {REGISTRY: hosts}, lambda name: name == protected_name)
+            async with Upstream(registries, find_login=find_login) as scene.upstream:
+                yield scene
+
+
+def logins_at(server) -> list[str]:
+    return [heard.headers["Authorization"] for heard in server.heard if "Authorization" in heard.headers]
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+@pytest.mark.parametrize(("scheme", "logins"), [("Bearer", [PASSWORD, TOKEN, TOKEN]), ("Basic", [PASSWORD] * 2)])
+async def test_the_agent_logs_in_once_and_does_not_ask_the_registry(scheme, logins, is_alone) -> None:
+    async with company(scheme, is_alone=is_alone) as scene:
+        assert [await read(scene.upstream, blob(LAYER)) for _ in range(2)] == [LAYER] * 2
+    assert (logins_at(scene.cache), scene.registry.heard, scene.upstream.caches.refusing) == (logins, [], [])
+
+
+async def test_without_a_login_the_runtime_takes_over_and_the_log_says_so_once(caplog) -> None:
+    async with company(password=None) as scene:
+        for _ in range(3):
+            with pytest.raises(NotFoundError, match="no login"):
+                await scene.upstream.open(blob(LAYER, authorization="Bearer anonymous"))
+        assert (scene.registry.heard, scene.upstream.caches.refusing) == ([], [scene.host])
+        assert caplog.text.count("cache_auth_file") == 1
+        scene.logins[scene.host] = PASSWORD
+        assert await read(scene.upstream, blob(LAYER)) == LAYER
+        assert scene.upstream.caches.refusing == []
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+async def test_a_challenge_that_the_runtime_does_not_answer_is_reported(is_alone, monkeypatch) -> None:
+    monkeypatch.setattr(cache_logins, "LOGIN_S", 0.01)
+    async with company("Basic", password=None, is_alone=is_alone) as scene:
+        with pytest.raises(RefusedError):
+            await scene.upstream.open(blob(LAYER))
+        await until(lambda: scene.upstream.caches.refusing == [scene.host])
+
+
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+async def test_a_wrong_password_is_sent_once_and_a_corrected_one_applies_at_once(scheme, caplog) -> None:
+    async with company(scheme, password="Basic d3Jvbmc=") as scene:
+        for _ in range(3):
+            with pytest.raises(RefusedError) as refusal:
+                await scene.upstream.open(blob(LAYER))
+            assert refusal.value.has_challenge, "the runtime may have a login"
+        assert logins_at(scene.cache) == ["Basic d3Jvbmc="]
+        assert caplog.text.count("cannot log in") == 1
+        assert "d3Jvbmc" not in caplog.text
+        scene.logins[scene.host] = PASSWORD
+        assert await read(scene.upstream, blob(LAYER)) == LAYER
+
+
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+async def test_the_login_goes_neither_to_the_registry_nor_after_a_redirect(scheme) -> None:
+    async with company(scheme) as scene:
+        for status in ("307 There", "404 No"):
+            scene.serve = answering(status, [f"Location: {scene.other.url}/blob", EMPTY])
+            assert await read(scene.upstream, blob(LAYER)) == LAYER
+    assert (len(scene.other.heard), len(scene.registry.heard)) == (1, 1)
+    assert logins_at(scene.other) + logins_at(scene.registry) == []
+
+
+async def test_the_password_follows_no_redirect_of_the_token_server() -> None:
+    async with company() as scene:
+        scene.issue = answering("307 There", [f"Location: {scene.other.url}/token", EMPTY])
+        with pytest.raises(RefusedError):
+            await scene.upstream.open(blob(LAYER))
+    assert (len(scene.other.heard), logins_at(scene.other)) == (1, [])
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_a_token_server_elsewhere_gets_the_password_only_if_the_file_has_it_for_that_host(is_listed) -> None:
+    async with company() as scene:
+        scene.realm = scene.other.url
+        scene.logins[read_host(scene.other.url)] = PASSWORD if is_listed else "Basic b3RoZXI="
+        [result] = await asyncio.gather(read(scene.upstream, blob(LAYER)), return_exceptions=True)
+    assert (result == LAYER, logins_at(scene.other)) == (is_listed, [PASSWORD] * is_listed)
+
+
+@pytest.mark.parametrize("protected", ["registry", "cache"])
+async def test_the_login_is_not_used_for_a_protected_registry_or_on_its_host(protected) -> None:
+    async with company(protected=protected, is_alone=True) as scene:
+        with pytest.raises(RefusedError):
+            await scene.upstream.open(blob(LAYER))
+    assert logins_at(scene.cache) == []
+
+
+async def test_the_login_proves_no_object_public() -> None:
+    async with company(is_alone=True) as scene:
+        assert await read(scene.upstream, blob(LAYER)) == LAYER
+        with pytest.raises(RefusedError):
+            await scene.upstream.authorize(blob(LAYER))
