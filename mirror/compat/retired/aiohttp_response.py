@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ResponseBody(StreamedBody):
-    """The body of a response; see `StreamedBody`."""
+    """A `StreamedBody` that reads from an aiohttp response."""
 
     def __init__(
         self, response: aiohttp.ClientResponse, skip: int, length: int | None, silence_s: float = SILENCE_S
@@ -27,17 +27,17 @@ class ResponseBody(StreamedBody):
 async def open_response(
     request: Request, response: aiohttp.ClientResponse, origin: str, silence_s: float = SILENCE_S
 ) -> Content:
-    """See `open_streamed`."""
+    """Turn an aiohttp response into a `Content`, as `open_streamed` does."""
     return await open_streamed(request, _Incoming(response), origin, silence_s)
 
 
 def timeout(connect_s: float, read_s: float) -> aiohttp.ClientTimeout:
-    """Deadlines for connecting, name look-up included, and for each wait for bytes; a transfer as a whole has none."""
+    """Return timeouts for connecting (including DNS) and for each read. The transfer as a whole has no timeout."""
     return aiohttp.ClientTimeout(total=None, connect=connect_s, sock_read=read_s)
 
 
 class _Incoming:
-    """See `mirror.compat.retired.streamed_body.Incoming`."""
+    """Adapts an aiohttp response to `mirror.compat.retired.streamed_body.Incoming`."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self.status, self.headers = response.status, response.headers
@@ -58,7 +58,7 @@ class _Incoming:
             raise OSError(reason(error)) from error
 
     def wake_for(self, size: int) -> None:
-        if self._transport is not None and not self._transport.is_closing():  # else its number may be another's
+        if self._transport is not None and not self._transport.is_closing():  # a closed descriptor may have been reused
             wake_for(self._transport.get_extra_info("socket"), size)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Today's classes and functions under the parameter names and positions of the first release."""
+"""Wraps current classes and functions so that they accept the parameter names and order of the first release."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 class _Parameters:
-    """`former` lists the released positional parameters in order. `old:new` is one that was renamed."""
+    """Maps released parameters to current ones.
+
+    `former` lists the released positional parameters in order. A renamed parameter is written as `old:new`.
+    """
 
     def __init__(self, today: Callable[..., object], former: str) -> None:
         self._names = {word.partition(":")[0]: word.rpartition(":")[2] for word in former.split()}
@@ -29,7 +32,7 @@ class _Parameters:
         )
 
     def translate(self, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:
-        """The arguments of a released call as today's keywords. Raises `TypeError`."""
+        """Convert the arguments of a released call to current keyword arguments. Raises `TypeError`."""
         bound = self.signature.bind(*args, **kwargs).arguments
         return {self._names.get(name, name): value for name, value in bound.items()}
 
@@ -65,7 +68,10 @@ def _class(today: Any, former: str) -> Any:
 
 
 class Facts(NodeFacts):
-    """The releases differ from the eleventh positional argument on: it is `combined_dir`, a bool, or else `podman`."""
+    """`NodeFacts` that accepts the positional arguments of each release.
+
+    The releases differ from the eleventh argument on. It is `combined_dir` if it is a bool, and `podman` otherwise.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if len(args) > 10 and not isinstance(args[10], bool):

@@ -1,4 +1,7 @@
-"""Answers for cached objects that were built without the app. The server now sends every request through the app."""
+"""A former fast path that served cached objects without calling the ASGI app.
+
+The server now sends every request through the app.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def is_for_this_machine(scope: Scope, _url: bytes = b"") -> bool:
 
 
 class ReadyAnswer(Protocol):
-    """An answer that needs no app. Its bytes are `data`, or those of a `file` at `positions`."""
+    """A response that can be sent without the app. Its body is `data`, or the bytes of `file` at `positions`."""
 
     status: int
     headers: list[tuple[bytes, bytes]]
@@ -54,27 +57,28 @@ class ReadyAnswer(Protocol):
         ...
 
     def begin(self, progress: Callable[[], int]) -> None:
-        """The head is about to go out; `progress` tells how many bytes of the body did."""
+        """Called just before the headers are sent. `progress` returns how many body bytes have been sent."""
         ...
 
     def rest(self, sent: int) -> AsyncGenerator[bytes, None]:
-        """What is missing of a file that broke off after so many bytes. May raise anything."""
+        """Yield the rest of the body after reading the file failed at `sent` bytes. May raise any exception."""
         ...
 
     def end(self, source_s: float, *, complete: bool) -> None:
-        """All was sent, or not; the file was waited for so long."""
+        """Called when the response has ended. `source_s` is the time spent waiting for the file."""
         ...
 
 
 FindAnswer = Callable[[bytes, "Scope"], ReadyAnswer | None]
-"""The answer to a GET of this URL, with what is known of its scope so far; None: the app gives it."""
+"""Takes the URL of a GET and its partial scope. Returns the response, or None if the app must handle the request."""
 
 
 class AtHand:
-    """What a port asks first: `find` is `PromptSource.at_hand`, `source` gives what is missing of a file.
+    """The fast path that a listener tries before it calls the app.
 
-    `admits` tells whether the port's middleware lets in a request, given what is known of its scope and its URL. What
-    `tells` returns goes into the answer's head as well.
+    `find` is `PromptSource.at_hand`. `source` supplies the rest of an object if its file cannot be read to the end.
+    `admits` takes the partial scope and the URL, and returns whether the listener's middleware would accept the
+    request. `tells` returns extra response headers.
     """
 
     def __init__(
@@ -92,9 +96,9 @@ class AtHand:
         self._tells = tells
 
     def answer(self, url: bytes, scope: Scope) -> Answer | None:
-        """The answer to a GET, begun; None when it is to be given in the ordinary way.
+        """Return the response to a GET, or None if the app must handle the request.
 
-        The scope has the headers and the client so far. What was read of it is put there.
+        The scope has only the headers and the client at this point. The parsed request is stored in it under `READ`.
         """
         path, _, query = url.partition(b"?")
         scope["method"] = "GET"
@@ -120,7 +124,7 @@ class AtHand:
 
 
 class Answer:
-    """An answer that is ready: its bytes are `data`, or those of a `file` at `positions`."""
+    """A response that is ready to send. Its body is `data`, or the bytes of `file` at `positions`."""
 
     def __init__(
         self, response: ContentResponse, content: Content, request: Request, source: Source, data: bytes | None
@@ -138,7 +142,9 @@ class Answer:
 
     @classmethod
     def of(cls, response: ContentResponse, content: Content, request: Request, source: Source) -> Answer | None:
-        """The answer that gives a content of the store; None when that would wait for the disk, or gives nothing."""
+        """Build the response for stored content. Return None if it is empty, or is a small file that is not in the page
+        cache.
+        """
         body, positions = content.body, content.positions
         if isinstance(body, MemoryBody):
             return cls(response, content, request, source, body.data) if positions else None
@@ -158,7 +164,7 @@ class Answer:
         return self._content.body.descriptor
 
     async def rest(self, sent: int) -> AsyncGenerator[bytes, None]:
-        """What is missing of a file that broke off, from wherever it can be had. Raises `SourceError`."""
+        """Yield the body from `sent` on from any source, after reading the file failed. Raises `SourceError`."""
         if isinstance(self._content.body, FileBody):
             self._content.body.broke_off()
         start, stop = self.positions.start + sent, self.positions.stop
@@ -174,7 +180,7 @@ class Answer:
             await content.body.aclose()
 
     def end(self, source_s: float, *, complete: bool) -> None:
-        """All was sent, or the client or all sources broke off."""
+        """Close the file and report the end of the response, whether it was complete or not."""
         if isinstance(self._content.body, FileBody):
             self._content.body.close()
         self._response.end(source_s, complete=complete)

@@ -1,4 +1,4 @@
-"""One request on its way to a source: for how long, and what was found of others so far."""
+"""The state of one request while it looks for a source: how long it has waited, and which peers have failed it."""
 
 from __future__ import annotations
 
@@ -19,17 +19,22 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Lease
 
 HOLD_S: Final = 15.0
-"""After so long a request goes upstream on its own whatever the coordinator says. That leaves 10 s for the registry: a
-client that has no answer after `mirror.pull.oci_api.endpoints.ANSWER_S_MAX` is sent elsewhere."""
+"""The time after which a request goes to the registry regardless of the coordinator. That leaves 10 s for the registry
+before `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`, when the client is sent elsewhere.
+"""
 PROMISED_S: Final = 9.0
-"""As `STARVED_S`, where somebody in the zone has it or leads, and has no slot free or no bytes yet: there will be one
-for who waits (`mirror.p2p.peers.upload_slots`), or another leader; what crosses meanwhile the zone would have had
-anyway."""
+"""Replaces `STARVED_S` when a node in the zone has the object or is its leader, but has no free slot or no bytes yet.
+
+A waiting request will get a slot (`mirror.p2p.peers.upload_slots`) or a new leader. Fetching from another zone
+meanwhile would duplicate bytes that this zone is about to have.
+"""
 OUT_OF_ORDER_S: Final = 6.0
-"""A client waits less than this for a registry that answers with errors: most such moments are short. One that has had
-enough says when it can be asked again, and clients wait for `PATIENCE_S`."""
+"""The longest that a client waits for a registry that returns errors. Most such failures are brief.
+
+A registry that rate-limits says when to retry, and clients wait up to `PATIENCE_S` for that.
+"""
 LOST_S: Final = 2.0
-"""How long a member that broke off is not asked again by the same request, if it can be reached."""
+"""How long a request avoids a member that broke off a transfer but is still reachable."""
 ZONES_BARREN_S: Final = TIMING.zones_barren_s
 PAUSE_S: Final = TIMING.pause_s
 PAUSE_GROWTH: Final = 0.1
@@ -40,9 +45,10 @@ log = logging.getLogger("mirror.herd.source")
 
 @dataclass(slots=True)
 class Attempt:
-    """One request on its way to a source: since when, who was lost on the way, which leases it got.
+    """One request's search for a source: when it began, which peers failed, and which leases it holds.
 
-    Who was left for being `slow` is no better source for some seconds, but lives and may lead others well enough.
+    A peer that was dropped as `slow` is not used as a source for some seconds. It is still alive, and may be a good
+    enough leader for other nodes.
     """
 
     object: str
@@ -51,34 +57,35 @@ class Attempt:
     known: bool
     lost: dict[str, float]
     slow: frozenset[str] = frozenset()
-    gaps: Gaps | None = None  # where pieces may come meanwhile
-    in_one_piece: bool = False  # whoever has some of it has all
+    gaps: Gaps | None = None  # tracks pieces that arrive meanwhile
+    in_one_piece: bool = False  # a node that has part of the object has all of it
     followed: set[str] = field(default_factory=set)
     out_of_reach: set[str] = field(default_factory=set)
     absent: set[str] = field(default_factory=set)
-    barren: str = ""  # the leader that it was to follow last, if that answers and has nothing
+    barren: str = ""  # the last leader assigned to it, if that leader responds but has no bytes
     leases: dict[Scope, Lease] = field(default_factory=dict)
-    led_at: float = 0.0  # for how long it had waited when it last heard that it leads its zone
-    alone: bool = False  # it was let out of its zone
+    led_at: float = 0.0  # how long it had waited when it last became the zone's leader
+    alone: bool = False  # it was allowed to look outside its zone
     failure: UnavailableError | None = None
-    soon: bool = False  # somebody has it and is to be asked again: for a slot, for first bytes, although it is slow
-    promised: bool = False  # for a slot or first bytes, or another leader
-    idle_s: float = 0.0  # how long it left the registry alone or waited for first bytes: nobody had anything to give
+    soon: bool = False  # a holder is worth asking again: it had no slot or no bytes yet, or was slow
+    promised: bool = False  # a slot, the first bytes or a new leader are expected
+    idle_s: float = 0.0  # time spent backing off or waiting for first bytes, when no node had any to send
 
     def have(self) -> int:
-        """How much this node has by now."""
+        """Return how many bytes of the object this node has."""
         return max(self.offset, self.gaps.come) if self.gaps else self.offset
 
     def lose(self, names: Iterable[str]) -> None:
-        """These broke off or do not answer; after some seconds they are as good as others again."""
+        """Avoid these members for `LOST_S`, because they broke off or did not respond."""
         now = asyncio.get_running_loop().time()
         self.lost = {name: at for name, at in self.lost.items() if now - at < LOST_S}
         self.lost.update(dict.fromkeys(names, now))
 
     def look_again(self, closed_s: Callable[[str], float]) -> None:
-        """Whoever cannot be reached is lost for as long as that lasts, and no longer.
+        """Keep members in `lost` for exactly as long as they are unreachable.
 
-        Who forgot a lost leader before the coordinator does would be told to follow it again, and escape.
+        If a node forgot a lost leader before the coordinator did, it would be told to follow that leader again, and
+        would then fall back to the registry without a lease.
         """
         closed = {name for name in (*self.lost, *self.followed) if closed_s(name)}
         for name in self.out_of_reach - closed:
@@ -87,34 +94,34 @@ class Attempt:
         self.lose(closed)
 
     def waited_s(self) -> float:
-        """For how long it is under way."""
+        """Return the time since the request began."""
         return asyncio.get_running_loop().time() - self.begun_at
 
     def left_s(self) -> float:
-        """How long it may still take to find a source."""
+        """Return the time that is left to find a source."""
         return max(0.0, HOLD_S - self.waited_s())
 
     def starving_s(self) -> float:
-        """For how long it got nothing while others had something to give."""
+        """Return how long the request has received nothing although other nodes had bytes."""
         return self.waited_s() - self.idle_s
 
     def starved(self) -> bool:
-        """Whether it is to look beyond its zone."""
+        """Return whether the request has waited long enough to look outside its zone."""
         return self.starving_s() > (PROMISED_S if self.promised else STARVED_S)
 
     def lead_zone(self, lease: Lease) -> None:
-        """It leads its zone, and takes over how long that has waited, by which others give slots."""
+        """Become the zone's leader. All the time waited now counts as starving, which uploaders use to assign slots."""
         self.leases[Scope.ZONE] = lease
         self.led_at = self.waited_s()
         self.idle_s = 0.0
 
     def leave_zone(self) -> None:
-        """Another leads its zone; for whoever that gives to it has just begun to wait."""
+        """Give up the zone's lease to another leader, and restart the starving time from zero."""
         self.leases.pop(Scope.ZONE).end(End.LOST)
         self.idle_s = self.waited_s()
 
     def end(self, end: End, *, retry_s: float = 0.0, registry: bool = False) -> None:
-        """Give its leases back; see `messages.Release` for the arguments."""
+        """Release all leases. See `messages.Release` for the arguments."""
         for lease in self.leases.values():
             lease.end(end, retry_s=retry_s, registry=registry)
         self.leases.clear()

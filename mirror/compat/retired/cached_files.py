@@ -1,8 +1,9 @@
-"""Opens and reads a file on the event loop when that needs nothing from the disk, which the kernel can tell.
+"""Opens and reads a file on the event loop if the kernel can do so without disk I/O.
 
-openat2(2) with RESOLVE_CACHED (Linux 5.12) opens only what the kernel's cache of names has, preadv2(2) with RWF_NOWAIT
-reads only what the page cache has. Both take some microseconds; a thread takes a hundred. Where the kernel refuses, is
-too old, or a container's filter of system calls is, the answer is None and a thread has to do it.
+openat2(2) with RESOLVE_CACHED (Linux 5.12) succeeds only if the path is in the kernel's name cache. preadv2(2) with
+RWF_NOWAIT reads only from the page cache. Both take a few microseconds, while using a thread takes about a hundred. If
+the kernel refuses, or it or the container's seccomp filter is too old, the functions return None and the caller must
+use a thread.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ import os
 from typing import Final
 
 _OPENAT2: Final = 437
-"""The number of the call, the same on all architectures that Linux has had since 2011."""
+"""The system call number, which is the same on all architectures that Linux has had since 2011."""
 _AT_FDCWD: Final = -100
 _RESOLVE_CACHED: Final = 0x20
 _NOT_NOW: Final = frozenset({errno.EAGAIN, errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.E2BIG})
 
-# PyDLL keeps the interpreter's lock: the call never waits, and getting the lock back might.
+# PyDLL keeps the GIL. The call never blocks, but reacquiring the GIL might.
 _syscall = ctypes.PyDLL(None, use_errno=True).syscall
 _syscall.restype = ctypes.c_long
 _syscall.argtypes = (ctypes.c_long, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p, ctypes.c_size_t)
@@ -34,7 +35,7 @@ _HOW_BYTES: Final = ctypes.sizeof(_HOW)
 
 
 def open_cached(path: str) -> int | None:
-    """A descriptor of a file, to read from, the caller's to close; None when opening it might wait.
+    """Open a file for reading, or return None if that might block. The caller must close the descriptor.
 
     Raises `OSError` as `os.open` does.
     """
@@ -48,10 +49,10 @@ def open_cached(path: str) -> int | None:
 
 
 def read_cached(descriptor: int, start: int, size: int) -> bytes | None:
-    """`size` bytes of an open file from `start` on; None when they are not all in memory."""
+    """Read `size` bytes at offset `start`. Return None unless all of them are in the page cache."""
     try:
         buffer = bytearray(size)
         read = os.preadv(descriptor, [buffer], start, os.RWF_NOWAIT) if size else 0
-    except (OSError, MemoryError, AttributeError):  # they are not, or this filesystem or Python cannot tell
+    except (OSError, MemoryError, AttributeError):  # not cached, or the filesystem or Python lacks RWF_NOWAIT
         return None
     return bytes(buffer) if read == size else None

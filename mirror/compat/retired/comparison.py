@@ -1,7 +1,7 @@
-"""Whether the path to a peer carries next to nothing: the same sample is fetched from it and from another peer.
+"""Detects a very slow path to a peer by fetching the same sample from that peer and from another one.
 
-A rate alone says little: this node's own link may be full, its machine busy, or the whole network slow. What another
-peer gives at the same moment goes through all of that as well.
+A low rate alone proves little: this node's link may be full, its machine busy, or the whole network slow. A
+simultaneous download from another peer is affected in the same way, so it serves as the baseline.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 TIMES: Final = 16
-"""A path that takes so many times as long as another is slow. Busy nodes differ by less."""
+"""A path is slow if it takes this many times as long as another. Busy nodes differ by less."""
 ENOUGH_S: Final = 0.5
-"""A sample within this time is right, whatever others do: the path gives 130 kB/s."""
+"""A sample that arrives within this time always passes. It corresponds to 130 kB/s."""
 ALONE_S: Final = 2.0
-"""The same where there is no other to compare with: 32 kB/s."""
+"""The time limit if there is no other peer to compare with. It corresponds to 32 kB/s."""
 
 
 class SlowError(UnavailableError):
-    """A path carries next to nothing."""
+    """The path to a peer is too slow to be useful."""
 
 
 async def compare(fetch: Callable[[str], Awaitable[None]], name: str, other: str | None) -> None:
-    """Fetch a sample from the peer `name`, in a time that `other` sets.
+    """Fetch a sample from the peer `name`, with a time limit that depends on how long `other` takes.
 
-    Raises `SlowError` when it is late, and `UnavailableError` as `fetch` does.
+    Raises `SlowError` if the limit passes. `UnavailableError` from fetching `name` is propagated.
     """
     clock = asyncio.get_running_loop().time
     began = clock()

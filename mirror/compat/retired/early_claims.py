@@ -1,9 +1,9 @@
-"""Claims for what a client is about to ask for: those for the objects of one manifest go out together.
+"""Claims the leases for a manifest's objects in one batch, before the client requests them.
 
-A claim's answer is there, or on its way, when the client comes, so the lease adds nothing to the objects that it asks
-for first. A lease for which no client comes within `EXPECTED_S` is given back: others follow whoever has it, and would
-wait for a leader that has not begun. Only small objects are claimed so: a large one may have to wait for its turn, and
-all nodes would run to the first that got the manifest.
+When the client's request arrives, the verdict is already here or on its way, so the lease does not delay the first
+objects. A lease that no client uses within `EXPECTED_S` is released, because other nodes would otherwise wait for a
+leader that has not started. Only small objects are claimed early: a large one may have to queue, and all nodes would
+then depend on the first node that got the manifest.
 """
 
 from __future__ import annotations
@@ -21,20 +21,24 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Claim, Scope, Verdict
 
 EXPECTED_S: Final = 1.0
-"""A runtime asks for its first objects right after the manifest; the others of a large image may take minutes."""
+"""How long an early claim is kept. A runtime requests its first objects right after the manifest, but may take minutes
+to reach the others of a large image.
+"""
 EXPECTED_MAX: Final = 32
-"""Claims of one manifest. Runtimes ask for a few objects at a time, so those behind would be late anyway."""
+"""The maximum number of early claims per manifest. Runtimes fetch a few objects at a time, so further claims would
+expire unused.
+"""
 
 
 class Expected:
-    """What this node claimed before a client asked for it."""
+    """The claims that this node made before a client requested the objects."""
 
     def __init__(self, claims: Claims) -> None:
         self._claims = claims
         self._verdicts: dict[tuple[Scope, str], asyncio.Future[Verdict]] = {}
 
     def expect(self, claims: Iterable[Claim]) -> None:
-        """Claim these at once, and keep the verdicts for a moment."""
+        """Send these claims now, and keep their verdicts for `EXPECTED_S`."""
         for claim in islice(claims, EXPECTED_MAX):
             key = claim.scope, claim.object
             if key not in self._verdicts:
@@ -42,7 +46,7 @@ class Expected:
                 self._claims.spawn(self._keep(claim, self._verdicts[key]))
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
-        """As `Claims.claim`; what was expected is not asked again."""
+        """Return the verdict of an early claim. Call `Claims.claim` if there is none, or if it is `Wait`."""
         key = claim.scope, claim.object
         if expected := self._verdicts.get(key):
             verdict = await asyncio.shield(expected)
@@ -50,15 +54,15 @@ class Expected:
                 return verdict
         return await self._claims.claim(claim, patient=patient)
 
-    async def _keep(self, claim: Claim, told: asyncio.Future[Verdict]) -> None:
+    async def _keep(self, claim: Claim, future: asyncio.Future[Verdict]) -> None:
         verdict: Verdict = Wait(0)
         try:
             verdict = await self._claims.claim(claim)
         finally:
-            told.set_result(verdict)
+            future.set_result(verdict)
         await asyncio.sleep(EXPECTED_S)
         key = claim.scope, claim.object
-        if self._verdicts.get(key) is told:
+        if self._verdicts.get(key) is future:
             del self._verdicts[key]
             if isinstance(verdict, Lead):
                 self._claims.release(Release(claim.scope, claim.object, End.LOST))

@@ -1,4 +1,4 @@
-"""Adapters that offer signatures of the first release on today's code."""
+"""Adapters that provide the signatures of the first release on top of the current code."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ if TYPE_CHECKING:
 
 
 class Attesting(Protocol):
-    """The registries, as authorization asked them."""
+    """The registry operations that authorization needed in the first release."""
 
     async def attest(self, request: Request) -> Descriptor:
         """Ask the registry whether this client may have the object."""
         ...
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
-        """An anonymous token."""
+        """Fetch an anonymous token."""
         ...
 
 
 class Upstream(source.Upstream):
-    """Has `attest`."""
+    """`Upstream` with `attest`, the former name of `authorize`."""
 
     async def attest(self, request: Request) -> Descriptor:
-        """The same as `authorize`."""
+        """Call `authorize`."""
         return await self.authorize(request)
 
 
@@ -58,19 +58,19 @@ class Metered:
         self._fetched = fetched
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Delegate to the wrapped source."""
         return await self._source.resolve(request)
 
     async def attest(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Delegate to the wrapped source."""
         return await self._source.attest(request)
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
-        """As the source does."""
+        """Delegate to the wrapped source."""
         return await self._source.token_for_anybody(registry, challenge)
 
     async def open(self, request: Request) -> Content:
-        """As the source does, with a body that reports its bytes."""
+        """Open the object at the wrapped source, and report its bytes as they are read."""
         content = await self._source.open(request)
         content.body = _MeteredBody(content.body, lambda size: self._fetched(request.repository.registry, size))
         return content
@@ -93,11 +93,11 @@ class Sized:
         self._sizes = ExpectedSizes(expect)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Delegate to the wrapped source."""
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the source does, with the size that a manifest gave."""
+        """Open the object at the wrapped source, expecting the size that a manifest listed."""
         return await self._sizes.learn(request, await self._source.open(self._sizes.expected(request)))
 
 
@@ -122,10 +122,10 @@ class SuspicionObserver(Protocol):
 
 
 class Metrics(metrics.Metrics):
-    """Has `suspicion`."""
+    """`Metrics` with `suspicion`, the former name of `quarantine`."""
 
     def suspicion(self) -> metrics.QuarantineObserver:
-        """The same as `quarantine`."""
+        """Call `quarantine`."""
         return self.quarantine()
 
 
@@ -140,13 +140,13 @@ def crowded(self: Herd, request: Request | Digest | None = None, *, digest: Dige
 
 
 def answer_node(node: Node, settings: Settings, store: Store, peers: Peers, **callbacks: Any) -> routes.Answer:
-    """`describe_node` as an answer of the local API. The callbacks are `refused` and `switches`."""
+    """Wrap `describe_node` as a handler of the local API. The callbacks are `refused` and `switches`."""
     condition = Condition(time.monotonic)
     return routes.answer_node(routes.describe_node(node, settings, store, peers, condition, **callbacks))
 
 
 def splice(connection: socket.socket, wanted: int, file: int) -> int:
-    """Write what arrives at the file's offset, and advance the offset."""
+    """Splice received bytes into the file at its current offset, and advance the offset."""
     position = os.lseek(file, 0, os.SEEK_CUR)
     size = socket_to_file.splice(connection, wanted, file, position)
     os.lseek(file, position + size, os.SEEK_SET)
@@ -154,6 +154,6 @@ def splice(connection: socket.socket, wanted: int, file: int) -> int:
 
 
 def write_all(file: FileIO, part: bytes | memoryview) -> None:
-    """Write all of it at the file's offset, and advance the offset."""
+    """Write all of `part` at the file's current offset, and advance the offset."""
     socket_to_file.write_all(file.fileno(), part, file.tell())
     file.seek(len(part), os.SEEK_CUR)

@@ -1,8 +1,8 @@
-"""A limit on how long a coroutine may wait, which costs nothing to one that never does.
+"""A timeout that costs nothing if the coroutine finishes without suspending.
 
-`asyncio.timeout` looks up the task and sets a timer before anything is known: as much as all else that is done to find
-a blob in the store. Here the coroutine takes its first step without; the rest of one that waits is under
-`asyncio.timeout`, and all that is said there of cancellation holds.
+`asyncio.timeout` looks up the task and sets a timer up front, which costs as much as all the rest of finding a blob in
+the store. Here the coroutine runs its first step without a timer. If it suspends, the rest runs under
+`asyncio.timeout`, with the same cancellation behaviour.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ T = TypeVar("T")
 def in_time(
     seconds: float, coroutine: Coroutine[Any, Any, T], crowd: Crowd | None = None, registry: str = ""
 ) -> Generator[Any, Any, T]:
-    """What the coroutine returns or raises; `TimeoutError` if it takes longer than so many seconds.
+    """Run the coroutine and return its result. Raises `TimeoutError` if it takes longer than `seconds`.
 
-    One that waits is one of a `crowd`, if there is one, for a registry.
+    If it suspends and `crowd` is given, it is counted there as a request that waits for `registry`.
     """
     try:
         awaited = coroutine.send(None)
@@ -47,12 +47,12 @@ async def _limited(
 
 @types.coroutine
 def _rest(coroutine: Coroutine[Any, Any, T], awaited: object) -> Generator[Any, Any, T]:
-    """Go on with a coroutine that awaits something: pass that to the task, and what comes of it to the coroutine."""
+    """Drive a suspended coroutine: pass what it awaits to the task, and pass the outcome back to the coroutine."""
     while True:
         try:
             try:
                 yield awaited
-            except BaseException as error:  # noqa: BLE001 - it is the coroutine that is to hear of a cancellation
+            except BaseException as error:  # noqa: BLE001 - the coroutine must receive cancellations too
                 awaited = coroutine.throw(error)
             else:
                 awaited = coroutine.send(None)

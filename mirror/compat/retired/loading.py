@@ -1,4 +1,4 @@
-"""What `mirror.commands.loading` no longer has."""
+"""A released function that was removed from `mirror.commands.loading`."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ if TYPE_CHECKING:
 
 
 def cached_methods(file: Path) -> nullcontext[None]:
-    """Dataclasses compile their methods as usual, which was always allowed."""
+    """Do nothing. Dataclasses now compile their methods as usual, which callers always had to allow for."""
     return nullcontext()

@@ -1,7 +1,7 @@
-"""Manifests that a store gave a moment ago, with their bytes: whoever asks next needs no file.
+"""An in-memory cache of recently served manifests, which saves reading their files again.
 
-A digest names its bytes, so nothing here is ever outdated. Whether the store still has the object, and who may have it,
-is asked each time, and not here.
+Entries are keyed by digest, so they never become stale. The caller must still check on every request that the store has
+the object and that the client may read it.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Digest
 
 MANIFEST_BYTES_KEPT_MAX: Final = 32 * 1024
-"""Larger ones are not kept; nearly all are smaller. One of this size is hashed within 0.1 ms."""
+"""The size of the largest manifest that is cached. Nearly all are smaller. Hashing this size takes under 0.1 ms."""
 COUNT_MAX: Final = 128
-"""So many are kept, the latest: 4 MB at the very most, and some hundred KB as a rule."""
+"""The maximum number of cached manifests. They take at most 4 MB, and usually a few hundred KB."""
 KEPT_S: Final = 30.0
-"""After that the file is looked at again. A store may note there when it was used."""
+"""The time after which the file is read again, so that a store can record on it that it was used."""
 
 
 class Kept(NamedTuple):
-    """A manifest; its bytes were found right."""
+    """A verified manifest."""
 
     descriptor: Descriptor
     data: bytes
@@ -34,14 +34,14 @@ class Kept(NamedTuple):
 
 
 class ManifestsInMemory:
-    """The manifests, by digest. `clock` is in seconds."""
+    """Cached manifests by digest. `clock` returns seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._kept: OrderedDict[Digest, Kept] = OrderedDict()
 
     def find(self, digest: Digest) -> Kept | None:
-        """What is kept of one."""
+        """Return the cached manifest, or None if it is missing or expired."""
         kept = self._kept.get(digest)
         if kept is not None and self._clock() - kept.since > KEPT_S:
             del self._kept[digest]
@@ -49,7 +49,7 @@ class ManifestsInMemory:
         return kept
 
     def keep(self, descriptor: Descriptor, data: bytes) -> Kept:
-        """Keep one if it is small, in the place of the one that was kept first."""
+        """Cache a manifest if it is small enough. A full cache evicts its oldest entry."""
         kept = Kept(descriptor, data, self._clock())
         if len(data) <= MANIFEST_BYTES_KEPT_MAX:
             self._kept.pop(descriptor.digest, None)
@@ -60,5 +60,5 @@ class ManifestsInMemory:
 
 
 def manifest_content(kept: Kept, request: Request) -> Content:
-    """The part of a manifest that a request wants."""
+    """Return the requested range of a cached manifest."""
     return Content(kept.descriptor, *part_in_memory(kept.data, request), "store")

@@ -1,7 +1,9 @@
-"""The released movers, as adapters on `mirror.core.http_server.sendfile.Sender`.
+"""The released classes that send a file or socket to a client, as adapters on
+`mirror.core.http_server.sendfile.Sender`.
 
-`done` becomes the reason why the source ended early, "" when all bytes were sent, or a `ClientGoneError`. A caller may
-close its descriptors right after `stop`, before the sender's task has ended, so the sender gets duplicates.
+The future `done` resolves to "" if all bytes were sent, or to the reason why the source ended early. It raises
+`ClientGoneError` if the client disconnected. A caller may close its descriptors right after `stop`, before the sender's
+task has ended, so the sender uses duplicates.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Mover:
-    """Sends in a task of its own."""
+    """Sends a body to a client in a background task."""
 
     def __init__(self, client: socket.socket, length: int, source_s: float) -> None:
         self._length = length
@@ -44,7 +46,7 @@ class Mover:
         return self._sender.source_s
 
     def stop(self, error: BaseException | None = None, reason: str = "") -> None:
-        """End now, with an error or with the source's reason."""
+        """Stop sending, and complete `done` with `error` or else with `reason`."""
         if self._task is not None:
             self._task.cancel()
         if self.done.done():

@@ -35,40 +35,40 @@ CHUNK_BYTES: Final = 256 * 1024
 
 
 class Connection(Protocol):
-    """What both kinds have in common."""
+    """The interface of `PlainConnection` and `TlsConnection`."""
 
     place: Place
     used: bool
-    """Whether it has had an answer before."""
+    """Whether the connection has already carried a response."""
     failure: str
     """Why the body ended early."""
 
     async def send(self, data: bytes) -> None:
-        """Send all of it. Raises `OSError`."""
+        """Send all of `data`. Raises `OSError`."""
         ...
 
     async def receive(self) -> bytes:
-        """Some bytes, at least one. Raises `OSError`; `ConnectionResetError` at the end."""
+        """Receive at least one byte. Raises `OSError`, and `ConnectionResetError` at the end of the stream."""
         ...
 
     def body(self, length: int) -> AsyncGenerator[Piece, None]:
-        """The next `length` bytes in pieces; fewer when it breaks off, and then `failure` says why."""
+        """Yield the next `length` bytes in chunks. If the body ends early, `failure` says why."""
         ...
 
     def received(self) -> int | None:
-        """How many bytes came on it since it was opened, also of what is not taken yet; None where that is unknown."""
+        """Return how many bytes have arrived on the connection, including unread ones, or None if unknown."""
         ...
 
     def is_quiet(self) -> bool:
-        """Whether it is still open, and nothing came that nobody asked for."""
+        """Return whether the connection is open and has received no unexpected bytes."""
         ...
 
     def cut(self) -> None:
-        """Let the body end here, for whoever takes it."""
+        """End the body early, so that its reader sees the end of the stream."""
         ...
 
     def close(self) -> None:
-        """Close it at once."""
+        """Close the connection immediately."""
         ...
 
 
@@ -93,7 +93,7 @@ async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CO
 
 
 def keep(self: PeerClient, connection: PlainConnection | TlsConnection) -> None:
-    """`PeerClient.keep`: take a connection that is at the exact end of a response, for the next request."""
+    """`PeerClient.keep`: keep a connection for reuse. Its last response must have been read exactly to the end."""
     connection.used = True
     self._pool._servers[connection.adapted] = connection.place  # noqa: SLF001
     self._pool.keep(connection.adapted)
@@ -128,32 +128,32 @@ class PlainConnection:
 
     @cached_property
     def adapted(self) -> http1.Connection:
-        """The same connection, as today's client uses it."""
+        """This connection as the current HTTP client's `Connection`."""
         return http1.Connection(self._socket)
 
     async def send(self, data: bytes) -> None:
-        """Send all of it."""
+        """Send all of `data`."""
         await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     async def receive(self) -> bytes:
-        """Some bytes."""
+        """Receive at least one byte."""
         data = await asyncio.get_running_loop().sock_recv(self._socket, READ_BYTES)
         if not data:
             raise ConnectionResetError("it closed the connection")
         return data
 
     async def body(self, length: int) -> AsyncGenerator[Piece, None]:
-        """All of it as one piece."""
+        """Yield the whole body as one `SocketPiece`."""
         piece = SocketPiece(self._socket, length, BODY_SILENCE_S)
         yield piece
         self.failure = piece.failure
 
     def received(self) -> int | None:
-        """As the kernel says."""
+        """Return the kernel's count of received bytes."""
         return received_on(self._socket)
 
     def is_quiet(self) -> bool:
-        """Whether there is nothing to read, not even an end."""
+        """Return whether the socket has nothing to read, not even the end of the stream."""
         try:
             self._socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -163,12 +163,12 @@ class PlainConnection:
         return False
 
     def cut(self) -> None:
-        """Shut it down: whoever reads from it finds its end."""
+        """Shut the socket down, so that its reader sees the end of the stream."""
         with suppress(OSError):  # it is closed already
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close it."""
+        """Close the socket."""
         self._socket.close()
 
 
@@ -185,23 +185,23 @@ class TlsConnection:
 
     @cached_property
     def adapted(self) -> http1.Connection:
-        """The same connection, as today's client uses it."""
+        """This connection as the current HTTP client's `Connection`."""
         return _AdaptedTls(self)
 
     async def send(self, data: bytes) -> None:
-        """Send all of it."""
+        """Send all of `data`."""
         self._writer.write(data)
         await self._writer.drain()
 
     async def receive(self) -> bytes:
-        """Some bytes."""
+        """Receive at least one byte."""
         data = await self._reader.read(READ_BYTES)
         if not data:
             raise ConnectionResetError("it closed the connection")
         return data
 
     async def body(self, length: int) -> AsyncGenerator[Piece, None]:
-        """The bytes as they come."""
+        """Yield the body's bytes as they arrive."""
         try:
             while length:
                 async with asyncio.timeout(BODY_SILENCE_S):
@@ -218,26 +218,26 @@ class TlsConnection:
             self.failure = reason(error)
 
     def received(self) -> int | None:
-        """What was read of bodies."""
+        """Return how many body bytes have been read."""
         return self._received
 
     def is_quiet(self) -> bool:
-        """Whether it has not ended. What came unasked is no answer, and is found out when one is read."""
+        """Return whether the stream is open. Unexpected bytes are only detected when the next response is parsed."""
         return not (self._reader.at_eof() or self._writer.is_closing() or self._reader.exception())
 
     def cut(self) -> None:
-        """Close it: whoever reads from it finds its end."""
+        """Close the connection, so that its reader sees the end of the stream."""
         self.close()
 
     def close(self) -> None:
-        """Close it, without the farewell that TLS has."""
+        """Close the connection without a TLS close_notify."""
         self._writer.transport.abort()
         if "adapted" in vars(self):
             self.adapted.socket.close()
 
 
 class _AdaptedTls(http1.Connection):
-    """The stream moves the bytes. `socket` is a duplicate of its descriptor, for socket options and for `cut`."""
+    """Sends and receives through the TLS stream. `socket` is a duplicate descriptor, for socket options and `cut`."""
 
     def __init__(self, stream: TlsConnection) -> None:
         try:
@@ -258,7 +258,7 @@ class _AdaptedTls(http1.Connection):
         return await self._stream._reader.read(size)  # noqa: SLF001
 
     def poll(self, size: int = READ_BYTES) -> bytes:
-        """Nothing: a stream cannot be read without waiting."""
+        """Return no bytes, because a stream cannot be read without waiting."""
         return b""
 
     def is_quiet(self) -> bool:

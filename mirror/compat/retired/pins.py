@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
 
 def discard_oldest(self: Newest, size: int) -> int:
-    """Count out the oldest until they have `size` bytes together, or none is left; returns how many they had."""
+    """Remove the oldest pins until they total `size` bytes or none is left. Return the bytes removed."""
     return sum(pin.size for pin in self.pop_oldest(size))
 
 
 async def missing_bytes(self: ContentDirectory, free_share: float) -> int:
-    """How many bytes must go to keep that share of the disk free; 0 or less if none must, or if unknown."""
+    """Return how many bytes must be deleted to keep `free_share` of the disk free. 0 or less means none, or unknown."""
     try:
         return -(await in_thread(DiskGuard().available, self.path, free_share)).bytes
     except OSError:

@@ -1,7 +1,7 @@
-"""Pipes for splice(2): it moves bytes between two sockets only through one.
+"""A pool of pipes for splice(2), which needs a pipe to move bytes between two sockets.
 
-Making a pipe and enlarging it costs more than a small relay, so idle ones are kept. The kernel counts the pages of
-all pipes of a user and shrinks new pipes above fs.pipe-user-pages-soft (64 MiB by default), so there are only so many.
+Creating and enlarging a pipe costs more than relaying a small object, so idle pipes are reused. The pool is bounded
+because the kernel shrinks new pipes once a user's pipes exceed fs.pipe-user-pages-soft (64 MiB by default).
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from typing import Final
 PIPE_BYTES: Final = 256 * 1024
 LARGE_PIPE_BYTES: Final = 1024 * 1024
 LARGE_MAX: Final = 4
-"""A pipe is made large while fewer than these are in use. That saves a quarter of a relay's CPU, but 64 large pipes are
-all that a user may have."""
+"""A new pipe is large while fewer than this many are in use. A large pipe saves a quarter of a relay's CPU time, but a
+user may have only 64 of them.
+"""
 PIPES_MAX: Final = 256
 IDLE_MAX: Final = 16
 
@@ -29,20 +30,20 @@ class Pipe:
     write_end: int
 
     def close(self) -> None:
-        """Close both ends; what is in the pipe is lost."""
+        """Close both ends, which discards any bytes in the pipe."""
         os.close(self.read_end)
         os.close(self.write_end)
 
 
 class PipePool:
-    """At most `PIPES_MAX` pipes, of which up to `IDLE_MAX` wait for their next use."""
+    """Hands out at most `PIPES_MAX` pipes, and keeps up to `IDLE_MAX` idle ones for reuse."""
 
     def __init__(self) -> None:
         self._idle: list[Pipe] = []
         self._used = 0
 
     def take(self) -> Pipe | None:
-        """An empty pipe; None when there are no more to have."""
+        """Return an empty pipe, or None if none is available."""
         if self._used >= PIPES_MAX:
             return None
         try:
@@ -53,7 +54,7 @@ class PipePool:
         return pipe
 
     def give_back(self, pipe: Pipe, *, empty: bool) -> None:
-        """End a use. A pipe with bytes in it is of no use to anybody else."""
+        """Return a pipe to the pool. A pipe that still holds bytes cannot be reused and is closed."""
         self._used -= 1
         if empty and len(self._idle) < IDLE_MAX:
             self._idle.append(pipe)
@@ -68,6 +69,6 @@ class PipePool:
 
 def _make(*, large: bool) -> Pipe:
     pipe = Pipe(*os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC))
-    with contextlib.suppress(PermissionError):  # the user's limit is reached: a small pipe serves as well, only slower
+    with contextlib.suppress(PermissionError):  # at the user's limit a small pipe works too, only slower
         fcntl.fcntl(pipe.write_end, fcntl.F_SETPIPE_SZ, LARGE_PIPE_BYTES if large else PIPE_BYTES)
     return pipe

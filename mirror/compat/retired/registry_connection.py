@@ -1,7 +1,7 @@
-"""The connection and response of the former registry client, on asyncio's transports. `mirror.core.http_client`
-replaced them.
+"""The connection and response classes of the former registry client, built on asyncio's transports.
 
-A connection is used again only after the exact end of a response. Every mistake of a server is an `OSError`.
+`mirror.core.http_client` replaced them. A connection is reused only if its last response was read exactly to the end.
+Every protocol error of a server is raised as `OSError`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from mirror.upstream.urls import Origin, Url
 
 BUFFERED_BYTES_MAX: Final = 512 * 1024
-"""While so much of a body waits for its reader, nothing more is taken from the connection."""
+"""Reading from the connection pauses while more than this many body bytes are buffered."""
 
 
 class NoAnswerError(ConnectionError):
-    """The connection ended before the first byte of an answer. The request may be sent again on another one."""
+    """The connection ended before the first byte of a response. The request may be retried on another connection."""
 
 
 class Connection(asyncio.Protocol):
-    """`free` is called when it can take another request, `lost` when it is closed."""
+    """One HTTP/1.1 connection. It calls `free` when it can take another request, and `lost` when it is closed."""
 
     def __init__(self, free: Callable[[Connection], None], lost: Callable[[Connection], None]) -> None:
         self._free = free
@@ -61,7 +61,10 @@ class Connection(asyncio.Protocol):
         self.transport = secured
 
     def send(self, request: bytes, silence_s: float, *, has_body: bool = True) -> Response:
-        """Send a request; its answer is yet to come, and may be silent for so long. A HEAD's has no body."""
+        """Send a request and return its pending response, which times out after `silence_s` without bytes.
+
+        Pass `has_body=False` if the response has no body, as for HEAD.
+        """
         assert self._response is None, "one request at a time"
         response = self._response = Response(self, silence_s, has_body=has_body)
         if self.is_open and not self.transport.is_closing():
@@ -71,38 +74,40 @@ class Connection(asyncio.Protocol):
         return response
 
     def take_transport(self) -> asyncio.Transport:
-        """Leave it to the caller to close the transport: behind the answer that is under way it is a tunnel."""
+        """Hand the transport to the caller, who must close it. It becomes a tunnel after the pending response."""
         self.is_open = False
         return self.transport
 
     def wake_for(self, size: int) -> None:
-        """Take nothing from the connection before so many bytes have come, or its end."""
-        if size != self._wakes_for and not self.transport.is_closing():  # else its number may be another's
+        """Delay the next read until `size` bytes have arrived or the connection ends."""
+        if size != self._wakes_for and not self.transport.is_closing():  # a closed descriptor may have been reused
             self._wakes_for = size
             wake_for(self.transport.get_extra_info("socket"), size)
 
     def pause(self, *, on: bool) -> None:
-        """Take nothing from the connection, or go on."""
+        """Pause or resume reading."""
         if on != self._is_paused and not self.tcp.is_closing():
             self._is_paused = on
             (self.tcp.pause_reading if on else self.tcp.resume_reading)()
 
     def is_quiet(self) -> bool:
-        """Whether it is still open. Unexpected bytes close it."""
+        """Return whether the connection is open. Unexpected bytes close it."""
         return self.is_open
 
     def close(self) -> None:
-        """Close it at once; an answer that is under way breaks off."""
+        """Close the connection immediately, which aborts a pending response."""
         if self.is_open:
             self.is_open = False
             self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called by the event loop, as are the next two."""
+        """Store the transport. The event loop calls this method and the next two."""
         self.transport = self.tcp = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Read on. What comes unasked ends the connection: it would be taken for the next answer."""
+        """Feed the pending response. Unexpected bytes close the connection, or they would pass for the next
+        response.
+        """
         response = self._response
         if response is None:
             self.close()
@@ -118,7 +123,7 @@ class Connection(asyncio.Protocol):
                 self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """That is the end of a body without a length, and too early for any other."""
+        """End the pending response. That completes a body without a length, and is an error for any other."""
         self.is_open = False
         self._break_off(exc)
         self._lost(self)
@@ -137,7 +142,7 @@ class Response(ResponseParser):
         self.chunks: deque[bytes] = deque()
         self.buffered = 0
         self.other_origin = ""
-        """The server that sent it, if a redirect led away from the one that was asked."""
+        """The server that sent the response, if a redirect led to another origin."""
         self._connection: Connection | None = connection
         self._silence_s = silence_s
         self._has_begun = False
@@ -145,13 +150,13 @@ class Response(ResponseParser):
         self._waiter: asyncio.Future[None] | None = None
 
     async def begin(self) -> None:
-        """Wait for the head. Raises `OSError`."""
+        """Wait for the status line and headers. Raises `OSError`."""
         deadline = asyncio.get_running_loop().time() + self._silence_s
         while not self.status:
             await self._wait(deadline - asyncio.get_running_loop().time())
 
     def at_hand(self) -> bytes:
-        """The next bytes of the body that have been taken from the connection; none if there are none."""
+        """Return the next buffered chunk of the body, or b"" if there is none."""
         if not self.chunks:
             return b""
         chunk = self.chunks.popleft()
@@ -161,29 +166,29 @@ class Response(ResponseParser):
         return chunk
 
     async def read(self, silence_s: float | None = None) -> bytes:
-        """The next bytes of the body; none at its end. Raises `OSError` behind the last byte that came."""
+        """Return the next chunk of the body, or b"" at its end. Raises `OSError` only once the buffer is empty."""
         while not (self.chunks or self.is_complete):
             await self._wait(self._silence_s if silence_s is None else silence_s)
         return self.at_hand()
 
     def wake_for(self, size: int) -> None:
-        """As the connection does, while it is this answer's."""
+        """Call `Connection.wake_for`, unless the response has ended."""
         if self._connection is not None:
             self._connection.wake_for(size)
 
     def close(self) -> None:
-        """Want nothing more of it. That closes its connection, unless all of it has come."""
+        """Abandon the response. This closes the connection unless the whole response has arrived."""
         if self._connection is not None:
             self._connection.close()
             self._end(ConnectionAbortedError("the answer was given up"))
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more will come."""
+        """Whether the response has ended, completely or with an error."""
         return self._connection is None
 
     def feed(self, data: bytes) -> None:
-        """Bytes came on the connection."""
+        """Parse bytes that arrived on the connection."""
         if self._connection is None:
             return
         self._has_begun = True
@@ -204,7 +209,7 @@ class Response(ResponseParser):
             self._wake()
 
     def feed_end(self, error: Exception | None) -> None:
-        """The connection has ended, by this error if there was one."""
+        """Handle the end of the connection. `error` is its cause, if any."""
         if self._connection is None:
             return
         if error is None:
@@ -241,14 +246,14 @@ def _time_out(waiter: asyncio.Future[None]) -> None:
 
 
 class Connector:
-    """Connects where the guard allows it, within `seconds` for all steps together."""
+    """Opens connections to addresses that the guard allows. `seconds` limits all steps of one connect together."""
 
     def __init__(self, guard: AddressGuard, seconds: float) -> None:
         self._dialer = Dialer(guard, seconds)
         self._seconds = seconds
 
     async def connect(self, route: Route, new: Callable[[], Connection]) -> Connection:
-        """A connection that `new` makes. Raises `OSError`."""
+        """Connect along `route`, using `new` to create the protocol object. Raises `OSError`."""
         async with asyncio.timeout(self._seconds):
             if route.proxy is None:
                 return await self._open(route.server, route.tls, new)

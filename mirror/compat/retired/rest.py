@@ -1,4 +1,4 @@
-"""Opens the rest of a blob behind its pieces. The agent leaves that to `mirror.core.content.resuming`."""
+"""Opens the part of a blob that follows its downloaded pieces. The agent now uses `mirror.core.content.resuming`."""
 
 from __future__ import annotations
 

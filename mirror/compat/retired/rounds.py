@@ -1,7 +1,7 @@
-"""Work that is due at the next tick, all of it done by one thread in one round.
+"""Runs blocking jobs in batches, one batch per tick, on a single thread.
 
-On slow links each connection has some bytes at each tick, and to hand them to a thread one by one costs several times
-what the bytes do. The thread runs while there is such work, and wakes the event loop once a round.
+On slow links every connection has only a few bytes per tick. Handing each to a thread separately costs several times as
+much as processing the bytes. The thread runs only while there are jobs, and wakes the event loop once per batch.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class _Job:
     rounds_left: int
     done: asyncio.Future[None]
     result: int | BaseException = 0
-    is_told: bool = False
+    is_notified: bool = False
 
 
 class Rounds:
-    """A round every `tick_s` seconds, for one event loop."""
+    """Runs the jobs that are due every `tick_s` seconds. It belongs to one event loop."""
 
     def __init__(self, tick_s: float) -> None:
         self._tick_s = tick_s
@@ -38,9 +38,10 @@ class Rounds:
         self._is_running = False
 
     async def run(self, work: Callable[[], int], period_s: float) -> int:
-        """Do work that blocks at the next multiple of a period; what it returns or raises. Raises `NoThreadError`.
+        """Run blocking `work` at the next multiple of `period_s`, and return its result. Raises `NoThreadError`.
 
-        When this ends, also by a cancellation, the work is done or will never begin.
+        Exceptions from `work` are propagated. When this call ends, even by cancellation, the work has finished or will
+        never start.
         """
         loop = asyncio.get_running_loop()
         rounds = max(1, round(to_tick(period_s) / self._tick_s))
@@ -58,12 +59,12 @@ class Rounds:
             try:
                 raise job.result
             finally:
-                job.result = 0  # its traceback leads back here
+                job.result = 0  # its traceback would form a reference cycle with the job
         return job.result
 
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
-            threading.Thread(target=self._go_round, args=(loop,), name="rounds", daemon=True).start()
+            threading.Thread(target=self._run_rounds, args=(loop,), name="rounds", daemon=True).start()
         except (RuntimeError, MemoryError) as error:
             raise NoThreadError(f"no thread can be had: {error}") from error
         self._is_running = True
@@ -73,11 +74,11 @@ class Rounds:
             if job in self._jobs:
                 self._jobs.remove(job)
                 return
-        if not job.is_told:
+        if not job.is_notified:
             job.done = asyncio.get_running_loop().create_future()
             await job.done
 
-    def _go_round(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_rounds(self, loop: asyncio.AbstractEventLoop) -> None:
         while True:
             time.sleep(to_tick(self._tick_s))
             with self._lock:
@@ -91,14 +92,14 @@ class Rounds:
             for job in due:
                 try:
                     job.result = job.work()
-                except BaseException as error:  # noqa: BLE001 (it is raised to who waits)
+                except BaseException as error:  # noqa: BLE001 (`run` raises it to the caller)
                     job.result = error
             if due:
-                loop.call_soon_threadsafe(_tell, due)
+                loop.call_soon_threadsafe(_notify, due)
 
 
-def _tell(jobs: list[_Job]) -> None:
+def _notify(jobs: list[_Job]) -> None:
     for job in jobs:
-        job.is_told = True
+        job.is_notified = True
         if not job.done.done():
             job.done.set_result(None)

@@ -1,9 +1,9 @@
-"""A leader that hears of another one gives way to it.
+"""Lets a leader switch from the registry to another leader that downloads the same object.
 
-On full links a coordinator's answer may be so late that the next in rank is asked, who has not heard of the leader yet.
-Then two nodes fetch the same from the registry, and the answers to their renewals tell them. Each keeps its connection
-to the registry until it has bytes from the other, so a try that fails loses nothing. It reads nothing meanwhile, so of
-two that try at the same time only the one that has less succeeds.
+On saturated links a coordinator may respond so late that the node asks the next coordinator in rank, which does not
+know the leader yet. Two nodes then fetch the same object from the registry, and find that out when they renew their
+leases. Each keeps its registry connection until it has bytes from the other, so a failed attempt loses nothing. A node
+reads nothing during an attempt, so if both try at once, only the one that is behind succeeds.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Lease
 
 REST_BYTES_MIN: Final = 8_000_000
-"""Less is not worth a pause."""
+"""Switching is not worth the pause if fewer bytes remain."""
 TRY_S: Final = 3.0
 TRIES_MAX: Final = 3
 PAUSE_S: Final = 5.0
-"""Between two tries: in the first seconds of a roll-out everybody looks for a place."""
+"""The time between two attempts. In the first seconds of a rollout all nodes compete for upload slots."""
 
 
 def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]) -> None:
-    """Let what comes from the registry go on from the lease's rival, if there is one.
+    """Make `content`, which comes from the registry, switch to the lease's rival leader if one appears.
 
-    `open_at` opens it at a member and an offset, or raises `LeftBehindError` to have its reader look for a source anew.
+    `open_at` opens the object at a member and an offset. It may raise `LeftBehindError` to make the reader look for a
+    new source.
     """
     if content.positions and len(content.positions) > REST_BYTES_MIN:
         content.body = _Body(content, content.positions, lease, open_at)

@@ -1,9 +1,9 @@
-"""An object that goes straight on from a holder to its only reader, and is kept here only when other nodes want it.
+"""Relays an object directly from a holder to its only reader, and spools it only if other nodes request it.
 
-A copy in the spool costs two thirds of the throughput, and usually nobody follows. When somebody does:
+A copy in the spool costs two thirds of the throughput, and usually no other node needs it. If one does:
 
-- A node that wants a stream needs the beginning, which has gone past. So a transfer fetches the object once more from
-  its first byte, and the reader goes on from that. Otherwise the holder would send all of it twice.
+- A node that wants a stream needs the beginning, which has already passed. A transfer therefore fetches the object
+  again from its first byte, and the reader switches to that transfer. Otherwise the holder would send all of it twice.
 - A node that wants pieces gets the beginning elsewhere. The rest becomes a transfer.
 """
 
@@ -26,15 +26,16 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.transfer import Transfer
 
 RESTART_PART_MAX: Final = 1 / 3
-"""So much of an object is fetched twice at most. From a half on, its reader does better to share the holder's link."""
+"""The largest share of an object that is fetched twice. From one half on, sharing the holder's link is faster."""
 RESTART_S_MAX: Final = 5.0
-"""Nor more than came in this time: the reader waits about as long for the transfer to catch up."""
+"""The latest time for a restart. The reader waits about as long again for the transfer to catch up."""
 
 
 class StraightBody:
-    """The bytes of `content`, which `source` gave for `request`; `over` is told when they no longer go straight on.
+    """Relays `content`, which `source` returned for `request`. It calls `over` when direct relaying ends.
 
-    `file` is that of `request.gaps`, if there are any. `share` makes a transfer of the rest in it, unless there is one.
+    `file` is the spool file of `request.gaps`, if there is one. `share` turns the rest of the object into a transfer in
+    that file, or returns None if a transfer already exists.
     """
 
     def __init__(
@@ -60,7 +61,7 @@ class StraightBody:
         self._began_at = asyncio.get_running_loop().time()
 
     def restart(self) -> Request | None:
-        """The request for a transfer from the first byte on; None when it is too late for that."""
+        """Return the request for a transfer from the first byte, or None if it is too late to restart."""
         stream, gaps = self._content.stream, self.request.gaps
         if stream is None or (gaps is not None and gaps.wanted):
             return None
@@ -70,19 +71,19 @@ class StraightBody:
         return replace(self.request, gaps=None, slot_at=self._content.holder, missed=set())
 
     def move_to(self, transfer: Transfer) -> None:
-        """Leave the holder, and go on from that transfer."""
+        """Stop reading from the holder, and continue from `transfer`."""
         assert self._content.stream is not None
         self._transfer = transfer
         self._content.stream.leave()
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes as they come. Raises `UnavailableError` when they end too early."""
+        """Yield the bytes as they arrive. Raises `UnavailableError` if they end early."""
         position, stop = self._positions.start, self._positions.stop
         try:
             async with aclosing(self._body.pieces()) as pieces:
                 async for piece in pieces:
                     if isinstance(piece, GapsPiece):
-                        self._go_on_in_pieces(piece, range(position, stop))
+                        self._switch_to_pieces(piece, range(position, stop))
                         break
                     yield piece
                     position += moved(piece)
@@ -97,11 +98,11 @@ class StraightBody:
         self._body = self._transfer.take_over(range(position, stop))
         async with aclosing(self._body.pieces()) as pieces:
             async for piece in pieces:
-                self._note_givers(self._transfer.content)
+                self._record_sources(self._transfer.content)
                 yield piece
 
     async def release(self) -> None:
-        """Take no part in pieces, and give back the room that was kept for them."""
+        """Stop exchanging pieces, and free the spool space that was reserved for them."""
         self._over(self)
         file, self._file = self._file, None
         if file is not None and self.request.gaps is not None:
@@ -111,13 +112,13 @@ class StraightBody:
                 await file.abort()
 
     async def aclose(self) -> None:
-        """Release the source, or leave the transfer to others."""
+        """Close the source, or detach from the transfer, which continues for its other readers."""
         try:
             await self.release()
         finally:
             await self._body.aclose()
 
-    def _go_on_in_pieces(self, piece: GapsPiece, positions: range) -> None:
+    def _switch_to_pieces(self, piece: GapsPiece, positions: range) -> None:
         assert self._file is not None
         self._file.skip(positions.start)
         rest = replace(self._content, positions=positions, body=_PiecesBody(piece), only_reader=False)
@@ -126,24 +127,24 @@ class StraightBody:
             raise LeftBehindError("the rest cannot be shared")
         self._file = None
 
-    def _note_givers(self, rest: Content) -> None:
-        """Wrong bytes may be those of whoever gave the rest."""
+    def _record_sources(self, rest: Content) -> None:
+        """Record the sources of the rest as well, because they may be the cause of wrong bytes."""
         content = self._content
         content.givers += [name for name in rest.givers if name not in content.givers]
         content.relays += [name for name in rest.relays if name not in content.relays]
 
 
 class _PiecesBody:
-    """What others put into the file."""
+    """A body whose bytes the piece exchange writes into the spool file."""
 
     def __init__(self, piece: GapsPiece) -> None:
         self._piece = piece
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """All of it as one piece."""
+        """Yield the whole body as one `GapsPiece`."""
         yield self._piece
         if self._piece.sent < self._piece.length:
             raise UnavailableError(self._piece.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Pieces may go on coming; see `Gaps.stop`."""
+        """Do nothing. Pieces may keep arriving until `Gaps.stop` is called."""

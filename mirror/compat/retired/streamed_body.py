@@ -23,23 +23,24 @@ SILENCE_S: Final = 330.0
 (`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
 
 GATHER_BYTES: Final = 512 * 1024
-"""A body is read when so much has come, fewer at both ends, or anything after
-`mirror.core.content.socket_to_file.GATHER_S`. More takes room in the connection's window, which a distant registry
-needs.
+"""How many bytes to wait for before reading. The threshold is lower at both ends of a body, and is dropped after
+`mirror.core.content.socket_to_file.GATHER_S`. A higher one would fill the TCP window, which a distant registry needs.
 """
 RECORD_BYTES: Final = 20 * 1024
-"""So much of what has come may not count, since it is in a TLS record that has not come whole."""
+"""How many received bytes may be unreadable because they belong to an incomplete TLS record."""
 
 
 class Incoming(Head, Protocol):
-    """An answer whose head has come, whichever client reads it."""
+    """A response whose headers have arrived, from any HTTP client."""
 
     def at_hand(self) -> bytes:
-        """The next bytes of the body that have been taken from the connection, if any. May raise `OSError`."""
+        """Return body bytes that are already buffered, if any. May raise `OSError`."""
         ...
 
     async def read(self, silence_s: float | None = None) -> bytes:
-        """The next bytes; none at the end. They may take so long, or as long as the client allows. Raises `OSError`."""
+        """Return the next bytes, or b"" at the end. Wait up to `silence_s`, or the client's default. Raises
+        `OSError`.
+        """
         ...
 
     def wake_for(self, size: int) -> None:
@@ -47,14 +48,15 @@ class Incoming(Head, Protocol):
         ...
 
     def close(self) -> None:
-        """Want nothing more of it; its connection is kept if all has come."""
+        """Abandon the response. Its connection is reused if the whole body has arrived."""
         ...
 
 
 class StreamedBody:
-    """The body of an HTTP response from `skip` on, `length` bytes (None: to its end); the first chunk is at hand.
+    """Yields `length` bytes of an HTTP response's body (None: all the rest), after skipping `skip` bytes.
 
-    The server may pause for `silence_s`; None means as long as the HTTP client waits for a response.
+    `start` reads the first chunk in advance. The server may pause for `silence_s`. None means as long as the HTTP
+    client waits for a response.
     """
 
     def __init__(self, response: Incoming, skip: int, length: int | None, silence_s: float | None = SILENCE_S) -> None:
@@ -73,7 +75,7 @@ class StreamedBody:
                 raise NoBodyError(f"reading the body: {reason(error)}") from error
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes asked for; raises `UnavailableError` when the server breaks off."""
+        """Yield the requested bytes. Raises `UnavailableError` if the server breaks off."""
         left = self._length
         chunk = self._first
         self._first = b""
@@ -86,20 +88,22 @@ class StreamedBody:
                 left -= len(part)
                 if left == 0:
                     return
-            chunk = self._at_hand() or await self._gathered(left)
+            chunk = self._buffered() or await self._gathered(left)
         if left:
             raise UnavailableError(f"the body ended {left} bytes early")
 
-    def _at_hand(self) -> bytes:
-        """What has been taken from the connection."""
+    def _buffered(self) -> bytes:
+        """Return bytes that are already buffered."""
         try:
             return self._response.at_hand()
         except OSError as error:
             raise UnavailableError(f"reading the body: {reason(error)}") from error
 
     async def _gathered(self, left: int | None) -> bytes:
-        """The next bytes, of which `left` are to come: many at a time, since each time costs more than they do."""
-        if left is None or self._length is None:  # its end would be seen late
+        """Read the next of the `left` remaining bytes in one large batch, because each wake-up costs more than its
+        bytes.
+        """
+        if left is None or self._length is None:  # batching would delay noticing the end
             return await self._read(self._silence_s)
         size = min(GATHER_BYTES, worth_waking(self._length - left, left - RECORD_BYTES))
         if size <= 0:
@@ -119,9 +123,9 @@ class StreamedBody:
 
 
 async def open_streamed(request: Request, response: Incoming, origin: str, silence_s: float = SILENCE_S) -> Content:
-    """Make a content of a response to a GET by digest that `OPENED` names; the first bytes are awaited.
+    """Turn the response to a GET by digest into a `Content`, and wait for its first bytes.
 
-    Closes the response and raises `UnavailableError` when it is of no use.
+    The response's status must be in `OPENED`. If it is unusable, this closes it and raises `UnavailableError`.
     """
     try:
         descriptor, positions, skip = read_head(request, response)
@@ -137,7 +141,9 @@ async def open_streamed(request: Request, response: Incoming, origin: str, silen
 
 
 async def read_whole(response: Incoming, bytes_max: int) -> bytes:
-    """The whole body of an answer that is no object. Raises `OSError`, and ValueError when it is too large."""
+    """Read the whole body of a response that is not a blob or manifest. Raises `OSError`, or `ValueError` if
+    too large.
+    """
     data = bytearray()
     while chunk := await response.read():
         data += chunk

@@ -1,9 +1,9 @@
-"""Slow peers: one that gives much less than others could is left for another source.
+"""Detects a peer that sends much more slowly than others could, and drops it so that another source takes over.
 
-How much came, and does the reader wait for more? Where it does not, it is the reader who is slow. Bytes that go from
-socket to socket are not seen here, so the kernel is asked (`tcpi_bytes_received` of TCP_INFO, Linux 4.1), and whether
-what came has been taken a moment later. Chunks, which come under TLS, are counted. Whether a rate is too little is for
-a `RateJudge`. What is found too slow is ended, as a broken source ends.
+The watch measures how many bytes arrived, and whether the reader keeps up. If it does not, the reader is the slow side.
+Spliced bytes never pass through Python, so for them it reads the kernel's count (`tcpi_bytes_received` of TCP_INFO,
+Linux 4.1), and checks a moment later that they were consumed. Under TLS it counts the chunks. A `RateJudge` decides
+whether a rate is too low. A source that is too slow is ended as if it had broken off.
 """
 
 from __future__ import annotations
@@ -25,37 +25,39 @@ if TYPE_CHECKING:
 LOOK_S: Final = 1.5
 """For how long a rate is measured before it is judged."""
 LOOKS: Final = 2
-"""So often in a row a source has to be found slow. One connection among many in a full link has bad moments; more looks
-keep a slow source for longer."""
+"""How many consecutive measurements must find a source slow. One connection among many on a saturated link has bad
+moments, but a higher number keeps a slow source for longer.
+"""
 SAMPLE_S: Final = 0.25
-"""How often it is looked whether the reader takes what comes."""
+"""The interval between checks of whether the reader keeps up."""
 TAKEN_S: Final = 2 * GATHER_S
-"""Within this time after each look it does, unless it is slow: bytes are gathered for half of it."""
+"""The time in which a reader must consume the bytes that had arrived at a check. Batching takes half of it."""
 
 
 class Rating(Enum):
-    """What is thought of a source."""
+    """The verdict on a source's rate."""
 
     FAIR = auto()
     SLOW = auto()
-    """Others do better; but it lives, and may be the best there is in a moment."""
+    """Other sources are faster, but this one works and may soon be the best available."""
     HOPELESS = auto()
-    """It is below the floor rate, and does not say why."""
+    """The source is below the minimum rate and reports no reason."""
 
 
 RateJudge = Callable[[float, int], Awaitable[Rating]]
-"""What is thought of a source that gives so many bytes a second, and is at this position of the object."""
+"""Rates a source, given its bytes per second and its position in the object."""
 
 
 async def below_floor(rate: float, _position: int) -> Rating:
-    """The judge of those that nothing more is known of."""
+    """The default judge: compare the rate with `FLOOR_BYTES_S` only."""
     return Rating.HOPELESS if rate < FLOOR_BYTES_S else Rating.FAIR
 
 
 class ThroughputWatch:
-    """Looks from time to time at a body, whose bytes are those of an object from `position` on; `rating` is the last.
+    """Periodically measures a body that starts at `position` of an object. `rating` is the latest verdict.
 
-    One that is found too slow is `left`: its connection is shut down, or, when this sees none, `leave` is called.
+    If the body is too slow, the watch sets `left` and shuts down the connection. If it knows no connection, it calls
+    `leave`.
     """
 
     def __init__(self, position: int, judge: RateJudge, leave: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -65,13 +67,13 @@ class ThroughputWatch:
         self._judge = judge
         self._leave_body = leave
         self._connection: socket.socket | None = None
-        self._came = 0  # in chunks
+        self._came = 0  # bytes that arrived as chunks
         self._taken = 0
         self._watching: asyncio.Task[None] | None = None
         self._is_over = False
 
     def comes(self, piece: Piece) -> None:
-        """A piece is about to be given to the reader."""
+        """Record a chunk that is about to be passed to the reader."""
         if isinstance(piece, SocketPiece):
             self._connection = piece.socket
             self._start()
@@ -79,7 +81,7 @@ class ThroughputWatch:
             self._came += len(piece)
 
     def taken(self, piece: Piece) -> None:
-        """The reader has taken it, and wants the next."""
+        """Record that the reader has consumed a chunk and wants the next."""
         if isinstance(piece, bytes):
             self._taken += len(piece)
             self._start()
@@ -95,7 +97,7 @@ class ThroughputWatch:
         self._is_over = True
         if self._watching is not None:
             self._watching.cancel()
-            self._watching = None  # its traceback leads back here, and so to the whole request
+            self._watching = None  # its traceback would keep this object and the whole request alive
 
     async def _watch(self) -> None:
         loop = asyncio.get_running_loop()
@@ -128,7 +130,9 @@ class ThroughputWatch:
             self._connection.shutdown(socket.SHUT_RDWR)
 
     def _received(self) -> int | None:
-        """How many bytes came, on the connection since it was opened; None where the kernel does not tell."""
+        """Return the bytes received as chunks, or on the connection since it was opened. None if the kernel has no
+        count.
+        """
         return self._came if self._connection is None else received_on(self._connection)
 
     async def _reader_is_slow(self) -> bool:
@@ -141,6 +145,6 @@ class ThroughputWatch:
 
 
 def _taken(connection: socket.socket) -> int | None:
-    """How many of them were taken."""
+    """Return how many of the connection's received bytes have been read."""
     received = received_on(connection)
     return None if received is None else received - unread_on(connection)
