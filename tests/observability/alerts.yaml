@@ -94,6 +94,7 @@ tests:
                 The node got new images in the last hour without using its agent. Run `skvaller doctor` on the node.
                 Usually containerd does not read hosts.toml files, or reads another directory. Ignore this if the images
                 were imported or their registry is not mirrored.
+                See docs/troubleshooting.md#a-pull-bypassed-the-mirror.
           - exp_labels: {instance: stopped asking, severity: warning}
             exp_annotations:
               summary: Pulls on stopped asking bypass the mirror.

@@ -1,4 +1,4 @@
-"""Every link and path in the manual exists."""
+"""Every link and path in the manual exists, and so does every page that the code and the chart refer to."""
 
 import re
 import tomllib
@@ -51,3 +51,11 @@ def test_the_navigation_and_the_index_list_every_page() -> None:
     pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
     assert set(flat(tomllib.loads((ROOT / "zensical.toml").read_text())["project"]["nav"])) == pages
     assert set(local_links(DOCS / "index.md")) == pages - {"index.md"}
+
+
+def test_messages_alerts_and_the_chart_refer_to_existing_pages() -> None:
+    files = [path for part in ("gossip", "k8s", "mirror", ".github") for path in (ROOT / part).rglob("*.*")]
+    texts = [path.read_text() for path in files if path.suffix in {".json", ".py", ".tpl", ".txt", ".yaml", ".yml"}]
+    named = {name for text in texts for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?", text)}
+    assert "docs/guides/ci-jobs.md" in named
+    assert {name for name in named if not exists(ROOT / "README.md", name)} == {"docs/hosts.md"}, "containerd's page"

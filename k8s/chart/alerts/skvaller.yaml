@@ -38,6 +38,7 @@ groups:
             This agent has fewer peers than it should, so it pulls more from registries. Run `skvaller doctor` on the
             node to check the secret, cluster name and addresses. Make sure that the gossip ports (29992 and 29993) are
             open between all nodes. If one Prometheus scrapes several clusters, add their label to this rule.
+            See docs/troubleshooting.md.
 
       - alert: SkvallerDown
         # The job's name also finds an agent that has never started, or has been down for long.
@@ -65,6 +66,7 @@ groups:
             Tags resolve to their last known image, which may be outdated, and images that no node holds cannot be
             pulled. `skvaller status` on an affected node shows the error. Check the registry's status and the nodes'
             name servers, proxy and firewall, and postpone rollouts of new images.
+            See docs/guides/outages.md.
 
       - alert: SkvallerRegistryRateLimited
         expr: min by (registry) (skvaller_registry_state_start_time_seconds{state="rate_limited"})
@@ -76,6 +78,7 @@ groups:
           description: >-
             Tags may resolve to an outdated image, and images that no node holds fail with toomanyrequests. Wait for the
             limit to reset, or pull with an account that has a higher limit (imagePullSecrets or `docker login`).
+            See docs/guides/outages.md#rate-limits.
 
       - alert: SkvallerStepsAside
         # A failing registry has its own alert, which fires once and not for each node.
@@ -115,6 +118,7 @@ groups:
             The node got new images in the last hour without using its agent. Run `skvaller doctor` on the node. Usually
             containerd does not read hosts.toml files, or reads another directory. Ignore this if the images were
             imported or their registry is not mirrored.
+            See docs/troubleshooting.md#a-pull-bypassed-the-mirror.
 
       - alert: SkvallerCutOff
         expr: skvaller_registries_cut_off > 0
@@ -127,6 +131,7 @@ groups:
             Pulls work and nodes share layers, but this node fetches tags and new layers from the registry itself.
             `skvaller doctor` on the node names the registry and the cause. Give the agent the runtime's proxy
             (HTTPS_PROXY), its CA (ca_file), and the same name servers and firewall rules.
+            See docs/guides/ca-and-proxy.md.
 
       - alert: SkvallerRuntimeSilent
         expr: skvaller_store_answers == 0
@@ -246,6 +251,7 @@ groups:
           description: >-
             A pushed image is lost when all nodes that hold it are lost. `skvaller images` lists the images and why other
             nodes cannot take a copy. Remove images, raise push_bytes_max, or push an image without copies again.
+            See docs/concepts/pushed-images.md.
 
       - alert: SkvallerPushedImagesNearLimit
         expr: max(skvaller_pushed_space_used_ratio >= 0.8 or skvaller_pushed_images / (skvaller_pushed_images_max > 0) >= 0.8)
@@ -257,3 +263,4 @@ groups:
           description: >-
             Pushes are refused when the nodes' space or the cluster's names run out. `skvaller doctor` says which limit
             is near. Remove images or set push_expiry_days. For more space, add nodes or raise push_bytes_max.
+            See docs/reference/limits.md#pushed-images.
