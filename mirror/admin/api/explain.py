@@ -188,7 +188,8 @@ class Explainer:
         digest = self.cluster.last_known(repository, tag)
         if digest is None:
             raise error
-        words = f"the last known digest, because {error}"
+        is_refused = isinstance(error, RefusedError) and error.status in {401, 403}
+        words = f"the last known digest, because {error}" + " to a request without credentials" * is_refused
         if self.knowledge is None:
             return digest, words
         known = self.knowledge.known(repository, tag, time.time())
@@ -201,7 +202,6 @@ class Explainer:
             if deletion is None:
                 return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
             return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
-        is_refused = isinstance(error, RefusedError) and error.status in {401, 403}
         if is_refused or isinstance(error, TokenServerError):
             words += self._who_is_served(repository.registry, is_refused=is_refused)
         if not self.copies(digest):
@@ -233,6 +233,8 @@ class Explainer:
             if self.is_pushed(repository.registry):
                 if part.source == "upstream":
                     part.why = "it comes from the nodes that hold the pushed image; see `skvaller images`"
+            elif not self.policy().mirroring:
+                part.source, part.why = "aside", "the kill switch has turned mirroring off; see `skvaller mirroring`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the registry rules exclude it from mirroring"
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):

@@ -231,6 +231,7 @@ async def test_the_explanation_reflects_the_registry_rules(policy: Policy, sourc
     assert explanation.protected == protected
     text = "\n".join(explanation_lines(asdict(explanation)))
     assert ("would bypass the mirror" in text) == (sources == {"aside"})
+    assert ("kill switch" in text) == (not policy.mirroring)
     assert ("private" in text) == protected
 
 
