@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 LOADING_S_MAX: Final = 2.0
-"""Loading the agent takes a fifth of a second of CPU. Where it takes longer than this, there is little to be had."""
+"""Importing the agent takes about 0.2 s of CPU. If it takes longer than this, the agent has very little CPU."""
 
 ARENA_MAX: Final = -8
 TRIM_THRESHOLD: Final = -1
@@ -122,9 +122,9 @@ def _check(read: Callable[[], Settings]) -> int:
 
 
 def _tune_heap() -> None:
-    """Let all threads allocate from one heap: glibc would give each its own, whose free parts the others cannot use.
+    """Make all threads share one heap. glibc would create one per thread, whose free memory the others cannot use.
 
-    The heap also keeps some free memory. Otherwise the kernel would have to map new pages for each buffer of TLS.
+    The heap also keeps some free memory. Otherwise the kernel would have to map new pages for each TLS buffer.
     """
     if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:  # other C libraries have one heap, or none
         mallopt(ARENA_MAX, 1)
@@ -133,7 +133,7 @@ def _tune_heap() -> None:
 
 
 def _raise_descriptor_limit() -> None:
-    """Take all the descriptors that may be had: the usual limit of 1024 is less than one face's connections."""
+    """Raise the limit on open files to the hard limit. One listener alone can need more than the usual 1024."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 

@@ -1,6 +1,6 @@
-"""Logs the members that go down, their return, and loopback addresses that other members cannot reach.
+"""Logs the members that go down, and their return.
 
-Members that join or leave in order are not logged: an upgrade of N nodes would write N lines on each of them.
+Members that join or leave cleanly are not logged: an upgrade of N nodes would write N lines on each of them.
 """
 
 from __future__ import annotations
