@@ -324,7 +324,8 @@ def test_the_login_for_caches_reaches_the_agents_of_nodes_and_no_job_agent() -> 
     [agent] = [each for each in pod["containers"] if each["name"] == "agent"]
     [mount] = [each["mountPath"] for each in agent["volumeMounts"] if each["name"] == volume]
     assert {"name": "SKVALLER_CACHE_AUTH_FILE", "value": f"{mount}/.dockerconfigjson"} in agent["env"]
-    [jobs] = [each for each in render("--set=cachePullSecret=harbor,jobs.enabled=true") if each["kind"] == "Deployment"]
+    rendered = yaml.safe_load_all(render("--set=cachePullSecret=harbor,jobs.enabled=true"))
+    [jobs] = [each for each in rendered if each and each["kind"] == "Deployment"]
     assert "harbor" not in str(jobs)
 
 
