@@ -16,7 +16,10 @@ finished.
 instead (`mirror.p2p.peers.upload_slots`). So the nodes form a chain for each blob, or a tree in a large zone. Each
 response lists the nodes that its bytes pass through (its *lineage*), so no node follows itself. A node that alone
 cannot reach the leader is sent to another follower. A follower leaves a peer that holds bytes back while others serve
-much faster. It also overtakes a peer whose own source is much faster, even the leader.
+much faster.
+
+**Slow sources.** Any download from a peer moves to a source that proves to be several times as fast, even from a holder
+to the registry. An agent that is short of CPU gives up its lease, and may leave a blob to its runtime.
 
 **Crowds.** In a zone that is too large for a chain, the coordinator refers most followers to earlier ones, and reports
 whether the leader makes progress. While it does, no follower escapes. A blob in pieces then counts as queued, and its
@@ -42,7 +45,9 @@ wait so long is sent to the registry itself.
 | `claims`, `batches` | ask the coordinators, several questions at a time |
 | `leading` | renews a lease with the blob's progress |
 | `pace` | answers a follower that asks whether this node is too slow |
-| `overtaking` | measures whether a follower would be faster without its uploader |
+| `overtaking` | the rule for slow sources |
+| `direct_download` | leaves a blob to the runtime when the agent is short of CPU |
+| `anonymous_token` | lets a client without a token move to the registry |
 | `read_ahead` | starts the transfers that a runtime will ask for next |
 | `layer_order` | neighbours in a chain fetch the same layers at the same time |
 | `tag_lookups` | the same leases for resolving a tag |

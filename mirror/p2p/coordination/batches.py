@@ -1,10 +1,11 @@
-"""Questions that go to the same member at the same moment travel in one message.
+"""Combines questions that go to the same member at the same moment into one message.
 
 On a full link, each further round trip waits behind image bytes. Without batches, a pull of 12 small layers at 200 kB/s
 takes 0.2 s longer (`python -m tests.benchmark.dead_ends slow-link`).
 
-A batch is `WORD` and its questions, one a line (they are JSON without line ends). Its answer has a line for each; an
-empty one was not answered, and is asked again alone. Only members that say so are sent batches.
+A batch is the prefix `WORD` followed by one question per line; questions are JSON without line breaks. The answer has
+one line per question. An empty line means no answer, and that question is sent again alone. Only members that advertise
+support receive batches.
 """
 
 from __future__ import annotations
@@ -23,28 +24,30 @@ if TYPE_CHECKING:
 WORD: Final = b"batch\n"
 QUESTIONS_MAX: Final = 32
 PART_BYTES_MAX: Final = 2048
-"""A larger question goes alone: it hands over an object."""
+"""A larger question is sent alone. Such a question carries a small object."""
 
 _Batch = list[tuple[bytes, "asyncio.Future[bytes | None]"]]
 
 
 class Batches:
-    """The `members`, asked together within a turn of the event loop. `takes` says who understands that."""
+    """Wraps `members`, and batches the questions of one event loop iteration. `takes` says whether a member supports
+    batches.
+    """
 
     def __init__(self, members: Members, takes: Callable[[str], bool]) -> None:
         self._members = members
         self._takes = takes
-        self._gathered: dict[tuple[str, float], _Batch] = {}
+        self._pending: dict[tuple[str, float], _Batch] = {}
         self._sending: set[asyncio.Task[None]] = set()
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
-        """What a member answers. Raises `gossip.UnansweredError`."""
+        """Return a member's answer. Raises `gossip.UnansweredError`."""
         if len(payload) <= PART_BYTES_MAX and self._takes(name):
             loop = asyncio.get_running_loop()
-            batch = self._gathered.get((name, timeout_s))
+            batch = self._pending.get((name, timeout_s))
             if batch is None:
-                batch = self._gathered[name, timeout_s] = []
-                loop.call_soon(self._close, name, timeout_s)
+                batch = self._pending[name, timeout_s] = []
+                loop.call_soon(self._flush, name, timeout_s)
             if len(batch) < QUESTIONS_MAX:
                 answered: asyncio.Future[bytes | None] = loop.create_future()
                 batch.append((payload, answered))
@@ -55,15 +58,15 @@ class Batches:
         return await self._members.ask(name, payload, timeout_s)
 
     async def aclose(self) -> None:
-        """Wait for no more answers."""
+        """Cancel the batches that are waiting for an answer."""
         for task in self._sending:
             task.cancel()
         await asyncio.gather(*self._sending, return_exceptions=True)
 
-    def _close(self, name: str, timeout_s: float) -> None:
-        batch = [each for each in self._gathered.pop((name, timeout_s)) if not each[1].done()]
+    def _flush(self, name: str, timeout_s: float) -> None:
+        batch = [each for each in self._pending.pop((name, timeout_s)) if not each[1].done()]
         if len(batch) < 2:
-            _tell(batch, [b""] * len(batch))
+            _resolve(batch, [b""] * len(batch))
             return
         task = asyncio.create_task(self._send(name, batch, timeout_s))
         self._sending.add(task)
@@ -73,15 +76,17 @@ class Batches:
         try:
             answer = await self._members.ask(name, WORD + b"\n".join(payload for payload, _ in batch), timeout_s)
             lines = answer.split(b"\n")
-            _tell(batch, lines if len(lines) == len(batch) else [b""] * len(batch))
+            _resolve(batch, lines if len(lines) == len(batch) else [b""] * len(batch))
         except UnansweredError:
             pass
         finally:
-            _tell(batch, [None] * len(batch))
+            _resolve(batch, [None] * len(batch))
 
 
 def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, bytes], bytes]:
-    """What answers batches as well as single questions. Both raise ValueError for what cannot be read."""
+    """Wrap `answer` so that it also handles batches. The result raises ValueError for invalid input, as
+    `answer` does.
+    """
 
     def answer_all(member: str, question: bytes) -> bytes:
         if not question.startswith(WORD):
@@ -89,20 +94,20 @@ def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, byte
         parts = question.removeprefix(WORD).split(b"\n", QUESTIONS_MAX)
         if len(parts) > QUESTIONS_MAX:
             raise ValueError(f"a batch has at most {QUESTIONS_MAX} questions")
-        lines, room = [], QUESTION_BYTES_MAX - len(parts)
+        lines, bytes_left = [], QUESTION_BYTES_MAX - len(parts)
         for part in parts:
             try:
                 line = answer(member, part)
             except ValueError:
-                line = b""  # it is counted when it comes alone
-            lines.append(line if len(line) <= room else b"")
-            room -= len(lines[-1])
+                line = b""  # the sender repeats it alone, and the error is counted then
+            lines.append(line if len(line) <= bytes_left else b"")
+            bytes_left -= len(lines[-1])
         return b"\n".join(lines)
 
     return answer_all
 
 
-def _tell(batch: _Batch, answers: list[bytes] | list[None]) -> None:
+def _resolve(batch: _Batch, answers: list[bytes] | list[None]) -> None:
     for (_, answered), answer in zip(batch, answers, strict=True):
         if not answered.done():
             answered.set_result(answer)

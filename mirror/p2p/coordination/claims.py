@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 SILENT_TRIES_MAX: Final = 60
 """How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
 YOUNG_S: Final = 5.0
-"""For so long after its start, a coordinator waits for a leader to show up before it grants a lease."""
+"""For this long after its start, a coordinator waits for a leader to show up before it grants a lease."""
 _PING: Final = Release(Scope.CLUSTER, "", End.LOST)
 """A question that changes nothing, and that every release answers."""
 
@@ -210,7 +210,9 @@ class Claims:
         return verdict
 
     async def _ask_or_report(self, name: str, question: Question, answer_s: float) -> Verdict:
-        """The same, but report a silent member. Raises `UnavailableError` as soon as it turns out to be unreachable."""
+        """Ask a member, and record it as silent if it does not answer. Raises `UnavailableError` as soon as it is
+        unreachable.
+        """
         try:
             async with self._until_unreachable(name):
                 return await self._ask(name, question, answer_s)
@@ -221,7 +223,7 @@ class Claims:
             raise
 
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
-        """The same for `answer_s`. If the member is silent, all that wait for it move on together.
+        """Ask a member, and wait for `answer_s`. If it is silent, all questions that wait for it end together.
 
         They do not if it has answered one of them meanwhile: then only this answer was lost.
         """

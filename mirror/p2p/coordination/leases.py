@@ -63,11 +63,15 @@ STARVED_S: Final = 3.0
 """How long a zone may lack a source before it looks outside, and the age at which a zone's leader without bytes is
 replaced. Its successor downloads from other zones, or waits for them too."""
 NEARLY_S: Final = 1.0
-"""So long before that, the successor waits instead of following, which would bring it back later. That saves a zone
-half a second when its leader is stuck, and 0.4 download times where 5 % of 150 nodes die. It can cost a second copy
-if the first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`)."""
+"""For this long before a leader without bytes is replaced, its successor waits instead of following it, which would
+delay its next claim. That saves a zone half a second when its leader is stuck, and 0.4 download times where 5 % of 150
+nodes die. It can cost a second copy if the first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150
+--without heir`).
+"""
 AHEAD_BYTES: Final = 8_000_000
-"""A leader so far ahead of the follower that lost it is not stuck: its client pauses, or their connection broke."""
+"""A leader that is this far ahead of the follower that lost it is not stuck: its client paused, or their connection
+broke.
+"""
 GONE_S: Final = 2.5
 """How long a lease holds without a renewal when gossip suspects the leader, whose refutation may be late too."""
 DONE_S: Final = 5.0
@@ -79,7 +83,9 @@ CONTEST_S: Final = 0.15
 GRACE_S: Final = 0.5
 """How long a new coordinator waits for a leader to show up before it chooses one. Leaders renew every `RENEW_S`."""
 SECOND_GRACE_S: Final = 0.25
-"""The same for a coordinator that took over. It hears of each leader `FIRST_S` after the lease was granted."""
+"""How long a coordinator that took over waits for a leader. It learns of each leader `FIRST_S` after the lease was
+granted.
+"""
 LIMITED_GRACE_S: Final = 0.25
 """How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
 TRIAL_S: Final = 30.0
@@ -89,21 +95,23 @@ REFUSED_S: Final = 5.0
 CLOSED_S_MAX: Final = 120.0
 """The longest time for which a registry is not asked, whatever it said."""
 PATIENCE_S: Final = 12.0
-"""After a client has waited so long, its node may escape to the registry. So a few do before all of them do, at
-`mirror.p2p.coordination.plan.Timing.hold_s`."""
+"""After a client has waited this long, its node may fall back to the registry. This lets a few nodes go first, before
+all of them do at `mirror.p2p.coordination.plan.Timing.hold_s`.
+"""
 STRANDED_S: Final = 8.0
-"""The same for a node that alone cannot follow the leader: two requests got no answer, in 3 s each."""
+"""Replaces `PATIENCE_S` for the only node that cannot follow the leader: two requests got no answer, in 3 s each."""
 DETOUR_S: Final = 1.5
-"""A node that has waited so long, and cannot reach a leader that makes progress, follows another follower. By then it
-is known whether others lost the leader too."""
+"""A node that has waited this long, and cannot reach a leader that makes progress, follows another follower. By then it
+is known whether others lost the leader too.
+"""
 ATTACHED_S: Final = 0.5
-"""A follower has found a source if it does not ask again for so long."""
+"""A follower has found a source if it does not claim again for this long."""
 FOLLOWERS_MAX: Final = 8
 """How many of the latest followers are remembered."""
 UNANSWERED_MAX: Final = 2
-"""When the registry has not answered so many members, the others do not ask it for as long as their clients wait."""
+"""When the registry has not answered this many members, the others do not ask it for as long as their clients wait."""
 ESCAPES_S: Final = 2.0
-"""The number of escapes allowed doubles after so long: 1, 2, 4 and so on."""
+"""The number of fallbacks that are allowed doubles in this period: 1, 2, 4 and so on."""
 OBJECTS_MAX: Final = 10_000
 """How many objects are remembered. The least recently used is dropped first."""
 OBJECT_IDLE_S: Final = 60.0
@@ -164,8 +172,11 @@ class _Lease:
     def in_crowd(
         self, member: str, claim: Claim, referrals: Referrals, now: float, allowance_s: float
     ) -> Follow | None:
-        """Whom a member of a large zone follows. None if the usual rules apply: it has a complaint about the leader, or
-        has waited too long for one that makes no progress."""
+        """Choose the node that a member of a large zone follows.
+
+        Returns None if the usual rules apply: the member reports a problem with the leader, or has waited too long for
+        a leader that makes no progress.
+        """
         is_moving = self.done_at is not None or now - self.further_at <= DOUBTED_S + allowance_s
         progress = is_moving and (self.done_at is not None or claim.offset < self.offset)
         failed = claim.lost + claim.absent
@@ -183,7 +194,9 @@ class _Lease:
         return self._attached(claim, now)
 
     def late_detour(self, member: str, claim: Claim, now: float) -> Follow | None:
-        """The same for a newcomer when the leader has finished: its followers are about to finish too."""
+        """Choose a follower for a newcomer that cannot reach a finished leader. The followers are about to
+        finish too.
+        """
         self.followers.pop(member, None)
         if self.done_at is None or now - self.done_at > DOUBTED_S or claim.offset or self.lost_by != {member}:
             return None

@@ -152,7 +152,7 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Ask again after so many seconds."""
+    """Claim again after `seconds`."""
 
     seconds: float
 
@@ -164,7 +164,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """Do not ask the registry for so many seconds: for this object, or with `registry` for any."""
+    """Do not ask the registry for `seconds`: for this object, or with `registry` for any."""
 
     seconds: float
     registry: bool

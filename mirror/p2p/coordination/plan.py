@@ -64,7 +64,9 @@ class Timing:
     """After this, the node asks the registry whatever the coordinator says. That leaves the registry 10 s before the
     client is sent elsewhere (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
     progress_hold_s: float = 21.0
-    """The same while the blob is spreading in the zone. A blob in pieces is not bound by this: it counts as queued."""
+    """Replaces `hold_s` while the blob is spreading in the zone. A blob in pieces is not bound by this: it counts as
+    queued.
+    """
     patience_s: float = PATIENCE_S
     """How long a client waits for a busy peer, or for the end of a rate limit."""
     out_of_order_s: float = 6.0
@@ -72,7 +74,7 @@ class Timing:
     starved_s: float = STARVED_S
     """How long a node gets nothing in its zone before it looks in other zones."""
     promised_s: float = 9.0
-    """The same while a node of the zone has the blob or leads, but has no free slot or no bytes yet."""
+    """Replaces `starved_s` while a node of the zone has the blob or leads, but has no free slot or no bytes yet."""
     zones_barren_s: float = 11.0
     """With several zones, a node reports no sooner that the cluster's leader has no bytes. A successor would wait just
     as long for a registry that is only slow."""
@@ -143,7 +145,7 @@ class Wanted:
     """The peers that have failed this request already. Those in `slow` were only too slow."""
     slow: frozenset[str] = frozenset()
     starved: bool = False
-    """The request has waited for pieces in vain, so the leader's progress says nothing about the zone's."""
+    """The request has waited for pieces and got none, so the leader's progress says nothing about the zone's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +258,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class RateLimited:
-    """Keep this node's requests for this kind of object (manifests or blobs) away from the registry for so long."""
+    """Keep this node's requests for this kind of object (manifests or blobs) away from the registry for `seconds`."""
 
     seconds: float
 
@@ -554,7 +556,9 @@ class Plan:
         return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(What.LED, "upstream"), OpenRegistry())
 
     def _fall_back(self) -> list[Action]:
-        """This is not rationed: the runtime would go to the registry itself, at the same cost."""
+        """Go to the registry without a lease. This is not limited: the runtime would go there itself, at the
+        same cost.
+        """
         return self._enter(State.FALLBACK, Note(What.ESCAPED, "upstream"), OpenRegistry())
 
     def _back_off(self, seconds: float, *, rate_limited: bool) -> list[Action]:

@@ -54,7 +54,7 @@ class Givers(Protocol):
     """What a survey needs from the peers."""
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
-        """What a member answers. Raises `UnavailableError`."""
+        """Return a member's response to a request for `path`. Raises `UnavailableError`."""
         ...
 
 

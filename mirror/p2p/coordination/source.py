@@ -255,11 +255,11 @@ class Unshared:
         self._herd = herd
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the herd does."""
+        """Describe an object."""
         return await self._herd.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the herd does, but release the leases at once, so that another node can lead."""
+        """Open an object through the herd, and release the leases at once, so that another node can lead."""
         content = await self._herd.open(request)
         content.unshared()
         return content

@@ -1,1 +1,1 @@
-"""Other nodes as a source, and this node as theirs: ranking, connections, MAC, upload slots, quarantine."""
+"""Downloads from other nodes and uploads to them: ranking, health, connections, authentication, slots, quarantine."""

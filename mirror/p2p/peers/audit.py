@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.quarantine import Quarantine
 
 SUSPECTS_MAX: Final = 3
-"""How many suspects one retry has audited. Each audit is one more download of the blob within the cluster."""
+"""The maximum number of suspects that are audited for one retry. Each audit downloads the blob once more within the
+cluster.
+"""
 
 log = logging.getLogger("mirror.peers.audit")
 

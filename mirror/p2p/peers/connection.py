@@ -30,11 +30,11 @@ BODY_SILENCE_S: Final = TIMING.body_silence_s
 
 
 class UnreachableError(UnavailableError):
-    """There is no connection to a peer, or no answer on it: the path may be at fault."""
+    """The peer cannot be connected to or does not answer. The network may be at fault."""
 
 
 Place = tuple[str, str, int]
-"""Scheme (`http` or `https`), address and port."""
+"""An endpoint: the scheme (`http` or `https`), the address and the port."""
 
 
 def read_place(url: str) -> Place:

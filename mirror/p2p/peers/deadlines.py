@@ -34,7 +34,7 @@ class Deadlines:
 
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncGenerator[Deadline, None]:
-        """As `asyncio.timeout`, with the allowance added."""
+        """Raise `TimeoutError` after `seconds` plus the allowance, like `asyncio.timeout`."""
         async with asyncio.timeout(None) as limit:
             with self.after(seconds, lambda: limit.reschedule(0)) as deadline:
                 yield deadline

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 SLOTS: Final = 4
-"""The default number of upload slots. With two downloaders a blob and three layers at a time, so few spread a
-rollout's uploads over all nodes."""
+"""The default number of upload slots. With two downloaders per blob and three layers at a time, a number this low
+spreads a rollout's uploads over all nodes.
+"""
 LOAD_HEADER: Final = "Skvaller-Load"
 WAITED_HEADER: Final = "Skvaller-Waited"
 ALTERNATIVES_HEADER: Final = "Skvaller-Alternatives"
@@ -45,7 +46,7 @@ MEMBER_CHARACTERS_MAX: Final = 253
 SOURCE_HEADER: Final = "Skvaller-Source"
 """Where a response's bytes come from: `store`, `peer` or `upstream`."""
 HOLDER_HEADER: Final = "Skvaller-Holder"
-"""Names the member that sent them, if they come from a peer."""
+"""Names the member that sent the response's bytes, if they come from a peer."""
 MAC_HEADER: Final = "Skvaller-Mac"
 
 
@@ -70,7 +71,7 @@ class Load:
 
     @property
     def header(self) -> tuple[bytes, bytes]:
-        """The header that reports it."""
+        """The load as an ASGI response header."""
         return LOAD_HEADER.lower().encode(), str(self).encode()
 
     @classmethod
@@ -81,10 +82,10 @@ class Load:
 
 
 def write_names(names: Iterable[str]) -> str:
-    """The value of a header of names."""
+    """Encode member names as a header value."""
     return ",".join(quote(name, safe="") for name in names)
 
 
 def read_names(text: str | None, names_max: int) -> tuple[str, ...]:
-    """The names in a header, at most so many. Bytes that are not UTF-8 are replaced, so that it can be sent on."""
+    """Parse up to `names_max` names from a header. Invalid UTF-8 is replaced, so that the names can be forwarded."""
     return tuple(unquote(name.encode(errors="replace")) for name in (text or "").split(",")[:names_max] if name)

@@ -29,7 +29,7 @@ from mirror.p2p.peers.rates import Rates
 
 NEVER: Final = float("-inf")
 FAILURES_IN_A_ROW: Final = 3
-"""When so many peers went down and none has answered since, the cause is probably not theirs."""
+"""When this many peers went down and none has answered since, the cause is probably not theirs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Timing:
     lag_s_min: float = 0.02
     """A timer may be this late on an idle agent. Only the rest counts as lag."""
     pause_s: float = 0.1
-    """So much lag in total is ignored. It is one garbage collection or import, and no sign of a busy node."""
+    """This much lag in total is ignored. It is one garbage collection or import, and no sign of a busy node."""
     lag_memory_s: float = 10.0
     lag_factor: float = 4.0
     allowance_s_max: float = 10.0
@@ -72,7 +72,7 @@ class Timing:
     late_s_max: float = 1.0
     """A peer is probed when its response takes `late_factor` times the 90th percentile, within these bounds."""
     probe_factor: float = 2.0
-    """The first probe may take so many times as long as a late response: a peer that is busy for a moment passes it."""
+    """The first probe may take this many times as long as a late response, so a peer that is briefly busy passes it."""
     round_trips: float = 12.0
     round_trips_s_max: float = 2.0
     """A probe gets `round_trips` times its connection's handshake on top, up to this limit. Behind a full link it needs
@@ -88,7 +88,7 @@ class Timing:
     """A download is first checked after `trickle_s`, then every `check_s`. That is more than twice the time for which
     a reader lets bytes gather (`mirror.core.content.socket_to_file`), so bytes that stay unread mean a slow reader."""
     stall_s: float = 1.0
-    """A download that received nothing for so long has its peer probed."""
+    """The peer is probed when a download has received nothing for this long."""
     slower_factor: float = 16.0
     sample_s_min: float = 0.5
     sample_s_max: float = 2.0
@@ -100,25 +100,30 @@ class Timing:
 
     rate_s: float = 1.5
     slow_rates: int = 2
-    """A download is left when so many rates in a row, each measured for `rate_s`, were too low. One connection among
-    many on a full link has bad moments."""
+    """A download is ended after this many low rates in a row, each measured for `rate_s`. One rate is not enough,
+    because a connection on a full link has bad moments.
+    """
     pace_factor: float = 4.0
-    """A rate is too low when other peers send so many times as much. In a healthy rollout they differ by two at most.
-    Raising it keeps slow nodes at the head of a chain; lowering it makes nodes switch all the time."""
+    """A rate is too low when other peers send this many times as much. In a healthy rollout they differ by two at most.
+    Raising it keeps slow nodes at the head of a chain; lowering it makes nodes switch all the time.
+    """
     floor_bytes_s: float = 256_000
     """The lowest rate if there is none to compare with. Raising it leaves more peers that are only busy."""
     buffered_bytes: int = 1_000_000
-    """An uploader may be so far ahead without holding anything back: the bytes are in buffers on the way."""
+    """An uploader may be this far ahead without holding anything back, because the bytes are in buffers on the way."""
     steady_factor: float = 3.0
     """A rate is compared with other sources only if two checks in a row differ by less than this factor."""
     fair_s: float = 5.0
-    """An uploader that sent another node enough so recently is not slow itself: the downloader that complains has a bad
-    path or a full link. Each downloader asks twice in that time."""
+    """An uploader that served another node fast enough within this time is not slow itself. The downloader that
+    complains then has a bad path or a full link. Each downloader asks twice in this time.
+    """
 
     answer_s: float = 0.5
     """How long a coordinator may take before the next in rank is asked. It is late after a fifth to a half of that."""
     busy_answer_s: float = 1.5
-    """The same when no coordinator answered in `answer_s`, or the blob is large: giving up costs a second copy."""
+    """How long a coordinator may take if none answered in `answer_s`, or if the blob is large. Giving up costs a second
+    copy.
+    """
     claim_s: float = 0.02
     """In a large zone that grows by this much for each node: three claims, at a coordinator with 5 % of a core."""
     reask_s: float = 5.0
@@ -284,7 +289,9 @@ class Health:
 
     @property
     def distrusts_all(self) -> bool:
-        """Whether so many peers went down in a row that any other has to pass a probe before it is asked."""
+        """Whether `FAILURES_IN_A_ROW` peers went down in a row. Any other peer then has to pass a probe before it is
+        asked.
+        """
         return self._down_in_a_row >= FAILURES_IN_A_ROW
 
     # Coordinators.
@@ -304,7 +311,9 @@ class Health:
     # Downloads.
 
     def progressed(self, download: Download, came: int, now: float) -> Probe | None:
-        """So many bytes have come. Returns the probe that the peer has to pass, if it has the whole blob."""
+        """Record that `came` bytes have arrived. Returns the probe that the peer has to pass, if it has the
+        whole blob.
+        """
         is_first = download.moved_at == NEVER
         if is_first or came != download.came:
             download.came, download.moved_at = came, now

@@ -19,14 +19,14 @@ HEDGE_S_MIN: Final = TIMING.hedge_s_min
 HEDGE_S_MAX: Final = TIMING.hedge_s_max
 """The defaults, under their released names."""
 OBSERVED: Final = 64
-"""How many answers are remembered."""
+"""The number of response times that are remembered."""
 
 Asked = TypeVar("Asked")
 Given = TypeVar("Given")
 
 
 class Patience:
-    """The durations of recent answers, and from them how long to wait for the next."""
+    """Computes the hedge delay from recent response times."""
 
     def __init__(self, timing: Timing = TIMING) -> None:
         self._timing = timing
@@ -96,8 +96,8 @@ class Race(Generic[Asked, Given]):
     async def next(self, *, may_hedge: bool) -> tuple[Asked, asyncio.Task[Given]] | None:
         """The next request that ends, with its task. None means that it is time to start another, if `may_hedge`."""
         assert self._running, "a request is started first"
-        patience_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
-        done, _ = await asyncio.wait(self._running, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+        delay_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
+        done, _ = await asyncio.wait(self._running, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED)
         if not done:
             return None
         task = next(each for each in self._running if each in done)

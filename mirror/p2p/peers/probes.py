@@ -115,7 +115,7 @@ class Paths:
         return self.health.stays_down(name)
 
     def connected(self, name: str, took_s: float) -> None:
-        """A new connection to a peer took so long. A running probe gets more time behind slow round trips."""
+        """Record how long a new connection to a peer took. If round trips are slow, a running probe gets more time."""
         path = self._paths.get(name)
         if path is not None and path.deadline is not None:
             deadline, path.deadline = path.deadline, None

@@ -123,7 +123,7 @@ class _Case:
         return Given(frozenset(origins), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
 
     def suspect(self, given: Given) -> None:
-        """Some of these may have served wrong bytes."""
+        """Record that some of these origins may have served wrong bytes."""
         self.in_doubt = True
         self.suspects |= given.givers - self.cleared
         self.relays |= given.relays
@@ -131,7 +131,9 @@ class _Case:
 
 
 class Quarantine:
-    """What this node knows of wrong bytes. `answering_since` is when the runtime came up; None while it is down."""
+    """Tracks suspect and blamed sources. `answering_since` returns when the runtime came up, or None while it
+    is down.
+    """
 
     def __init__(
         self, clock: Callable[[], float], answering_since: Callable[[], float | None], observer: QuarantineObserver

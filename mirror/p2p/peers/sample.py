@@ -1,6 +1,6 @@
 """A sample of bytes that one node downloads from another, to find out whether large packets arrive.
 
-    GET /-/sample?bytes=16384    so many bytes, all zero
+    GET /-/sample?bytes=16384    returns that number of zero bytes
 
 An agent that does not serve samples answers 404, which at least shows that it can be reached.
 """

@@ -74,8 +74,8 @@ TRIES_MAX: Final = 4
 CANDIDATES_MAX: Final = 16
 """From how many holders those are chosen. A full peer moves the ones that it names to the front."""
 
-LOOK_AT: Final = 3
-"""When a holder is late, so many others are probed too: the cause may not be its own."""
+OTHERS_PROBED: Final = 3
+"""The number of other holders that are probed when one is late. The cause may be this node's own network."""
 
 HOPS_MAX: Final = 40
 """How many peers are asked on the way down a chain or tree. A chain has `mirror.p2p.peers.upload_slots.CHAIN_MAX`
@@ -389,7 +389,7 @@ class Peers:
 
         def others() -> list[str]:
             candidates = self._candidates(self._index.holders(request.digest))
-            return [each.target.name for each in candidates[:LOOK_AT]]
+            return [each.target.name for each in candidates[:OTHERS_PROBED]]
 
         answer = await self._send(method, holder, path, headers, others)
         if load := Load.parse(answer.headers.get(LOAD_HEADER)):
@@ -452,11 +452,11 @@ class LastResort:
         self._suspects = suspects
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the registry does."""
+        """Describe an object at the registry, or at one of those peers if that fails."""
         return await self._first(request, self._upstream.resolve, self._peers.resolve)
 
     async def open(self, request: Request) -> Content:
-        """As the registry does."""
+        """Open an object at the registry, or at one of those peers if that fails."""
         return await self._first(request, self._upstream.open, self._peers.open)
 
     async def _first(

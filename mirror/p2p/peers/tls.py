@@ -22,12 +22,12 @@ log = logging.getLogger("mirror.peer_tls")
 
 
 class TlsFilesError(OSError):
-    """The files cannot be used at the start; says why."""
+    """The TLS files cannot be used at startup. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """In PEM: this node's certificate (with what leads to the authority), its key, and the authority's certificates."""
+    """The PEM files: this node's certificate with its intermediates, its key, and the CA's certificates."""
 
     certificate: Path
     key: Path
@@ -35,7 +35,7 @@ class TlsFiles:
 
 
 class PeerTls:
-    """Both sides' contexts, as the files are now. Raises `TlsFilesError`."""
+    """Provides server and client contexts from the current files. Raises `TlsFilesError`."""
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
@@ -48,11 +48,13 @@ class PeerTls:
         self._listener.sni_callback = self._choose
 
     def server_context(self) -> ssl.SSLContext:
-        """For a server as long as it runs: each connection gets the certificates of its time."""
+        """Return the listener's context. It never has to be replaced, because each connection gets the current
+        certificates.
+        """
         return self._listener
 
     def client_context(self) -> ssl.SSLContext:
-        """For one new connection."""
+        """Return the context for one new connection."""
         self._refresh()
         return self._client
 
@@ -78,7 +80,9 @@ class PeerTls:
         return _context(self._files, server_side=True), _context(self._files, server_side=False)
 
     def _state(self) -> object:
-        """What changes when a file does (a link of Kubernetes' to another one, too)."""
+        """Return a value that changes when a file changes, including when Kubernetes points its symlink to a
+        new file.
+        """
         state: list[object] = []
         for file in (self._files.certificate, self._files.key, self._files.authority):
             try:

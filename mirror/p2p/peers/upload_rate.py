@@ -1,10 +1,9 @@
-"""A limit of bytes per second for all that this node gives to its peers together, so that pods keep their network.
+"""Limits the total rate of this node's uploads, so that they leave bandwidth for the pods.
 
-Bytes go out in *turns*, each a part of a piece. A turn is booked at the time when those before it will have gone out,
-and waited for until then, so nobody queues and no uploader has a thread or a task of its own. All who upload book turns
-of the same size, one at a time, and so have the same share; what one of them cannot take is left to the others. The
-more there are the smaller their turns, so that none waits so long that its peer takes it for dead
-or for slow (`mirror.p2p.peers.download`).
+Bytes are sent in slices, called *turns*. An upload reserves the next free time for its slice and sleeps until then, so
+there is no queue, thread or extra task. All uploads reserve slices of the same size, one at a time. They therefore get
+equal shares, and what one does not use goes to the others. The slices shrink as the number of uploads grows. Otherwise
+a downloader could wait long enough to consider this node dead or slow (`mirror.p2p.peers.download`).
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor
 
 ROUND_S: Final = 0.5
-"""About how long it takes until everybody had a turn."""
+"""The approximate time in which each upload sends one slice."""
 TURN_BYTES_MAX: Final = 1024 * 1024
 TURN_BYTES_MIN: Final = 4 * 1024
 SAVED_S: Final = 0.05
-"""What was not used in this time may still be used: the event loop is late now and then."""
+"""Unused capacity can still be used for this long, because the event loop is sometimes late."""
 
 
 class UploadRate:
-    """At most `bytes_per_s`, shared by all who book."""
+    """Shares `bytes_per_s` among all uploads."""
 
     def __init__(self, bytes_per_s: int) -> None:
         assert bytes_per_s > 0, "no limit needs no object"
@@ -46,32 +45,32 @@ class UploadRate:
         return max(TURN_BYTES_MIN, min(TURN_BYTES_MAX, fair))
 
     def book(self, size: int, now: float) -> float:
-        """Take a turn of `size` bytes; how many seconds from `now` on to wait for it."""
+        """Reserve a slice of `size` bytes, and return the seconds to wait before sending it."""
         begins_at = max(self._booked_until, now - SAVED_S)
         self._booked_until = begins_at + size / self._bytes_per_s
         return max(0.0, begins_at - now)
 
 
 class Paced:
-    """A source whose bytes go out at a rate (a `Source`)."""
+    """Wraps a `Source`, and limits the rate of its bodies."""
 
     def __init__(self, source: Source, rate: UploadRate) -> None:
         self._source = source
         self._rate = rate
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Describe an object. This is not limited."""
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the source does."""
+        """Open an object whose body keeps to the rate."""
         content = await self._source.open(request)
         content.body = _PacedBody(content.body, self._rate)
         return content
 
 
 class _PacedBody:
-    """The bytes of a body, turn by turn."""
+    """Wraps a body, and sends it in slices."""
 
     def __init__(self, body: Body, rate: UploadRate) -> None:
         self._body = body
@@ -80,7 +79,7 @@ class _PacedBody:
         rate.uploads += 1
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The same bytes in smaller pieces, each at its time."""
+        """Yield the body in slices, each at its reserved time."""
         loop = asyncio.get_running_loop()
         async with aclosing(self._body.pieces()) as pieces:
             async for piece in pieces:
@@ -97,7 +96,7 @@ class _PacedBody:
 
 
 def _parts(piece: Piece, rate: UploadRate) -> Iterator[tuple[Piece, int]]:
-    """A piece cut into turns, with their sizes. What became of each is added to what became of the piece."""
+    """Split a piece into slices, and yield each with its size. The piece gets their progress and any failure."""
     if isinstance(piece, bytes):
         start = 0
         while start < len(piece):

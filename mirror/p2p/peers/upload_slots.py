@@ -68,7 +68,7 @@ class SlotsObserver(RefusalObserver, Protocol):
     """Receives the node's load, for metrics."""
 
     def uploading(self, uploads: int) -> None:
-        """So many slots are taken now."""
+        """Record the number of slots in use."""
         ...
 
 
@@ -125,14 +125,14 @@ class UploadSlots:
             await self._admit(digest, scope, receive, send_with_load)
 
     async def _admit(self, digest: Digest, scope: Scope, receive: Receive, send: Send) -> None:
-        around, headers = self._surroundings, Headers(scope=scope)
+        surroundings, headers = self._surroundings, Headers(scope=scope)
         reader, waited = read_member(headers.get(READER_HEADER)), headers.get(WAITED_HEADER, "")
         extra = int(int(waited) / WAIT_S) if waited.isdecimal() and len(waited) <= WAITED_DIGITS_MAX else 0
         forwards = sum(each.is_forwarded for each in self._blobs.values())
-        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not around.holds(digest))
+        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not surroundings.holds(digest))
         others = self._others(digest, blob, reader)
-        prefers_others = others and not extra and around.slow()
-        if reader in around.lineage(digest):
+        prefers_others = others and not extra and surroundings.slow()
+        if reader in surroundings.lineage(digest):
             await _refusal(Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it")(scope, receive, send)
         elif prefers_others or not self._has_slot(blob, reader, extra) or self._has_enough(blob, reader, extra):
             self._observer.refused("slots")
@@ -178,15 +178,15 @@ class UploadSlots:
 
     def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
         """The nodes to ask instead, best first. Readers come in random order, so that their subtrees grow evenly."""
-        around = self._surroundings
+        surroundings = self._surroundings
         readers = list(dict.fromkeys(blob.readers))
         self._rng.shuffle(readers)
         readers.sort(key=lambda name: name == blob.only_reader)
         # The node that was redirected just before this one is at the end of the chain, or on its way there. A retry
         # gets the same name, because two nodes that wait for each other would get nothing.
-        before = takewhile(lambda name: name != reader, blob.redirected if around.chains() else ())
-        end = [name for name in before if around.near(name) == around.near(reader)][-1:]
-        names = dict.fromkeys((*end, *readers, *around.alternatives(digest)))
+        before = takewhile(lambda name: name != reader, blob.redirected if surroundings.chains() else ())
+        end = [name for name in before if surroundings.near(name) == surroundings.near(reader)][-1:]
+        names = dict.fromkeys((*end, *readers, *surroundings.alternatives(digest)))
         return [name for name in names if name not in ("", reader)]
 
 

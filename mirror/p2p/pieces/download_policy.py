@@ -136,7 +136,7 @@ class Downloader:
     def __init__(self, contacts: Contacts) -> None:
         self.contacts = contacts
         self.allowance_s = 0.0
-        """For this node's own lag; see `mirror.p2p.peers.health`."""
+        """The extra time for this node's own lag; see `mirror.p2p.peers.health`."""
         self._first: list[str] = []
         self._served: deque[str] = deque(maxlen=DOWNLOADS_MAX)  # each has just sent a piece, so it has a free slot
         self._pause_s = PAUSE_S

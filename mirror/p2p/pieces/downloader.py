@@ -53,7 +53,7 @@ the plan asks the coordinator again: the registry may have refused the leader.""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long a blob may get no bytes before its reader looks for another source."""
 DOUBTED_SILENCE_S: Final = 3.0
-"""The same while its leader is unreachable."""
+"""How long a blob may get no bytes while its leader is unreachable."""
 OVERDUE_S_MIN: Final = 0.5
 """No piece is given up sooner: a lost packet or a busy process can delay it that long."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
@@ -95,7 +95,7 @@ class PieceDownloader:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
-        """As `Peers.open_from`, but in pieces if the request allows it and many nodes want the blob."""
+        """Open a blob like `Peers.open_from`, but in pieces if the request allows it and many nodes want the blob."""
         if (gaps := request.gaps) is None:
             return await self._peers.open_from(holders, request, search)
         able = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
@@ -390,13 +390,13 @@ class _Download:
         self.gaps.ring()
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """All of the rest at once."""
+        """Yield the rest of the blob as one piece."""
         yield self.rest
         if self.rest.sent < self.rest.length:
             raise self._error(self.rest.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Pieces may keep arriving; see `Gaps.stop`."""
+        """Do nothing, because pieces may keep arriving. `Gaps.stop` ends them."""
 
 
 def _read_piece_head(response: PeerResponse, asked: _Asked) -> tuple[_Download, int, int]:

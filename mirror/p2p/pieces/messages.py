@@ -34,7 +34,7 @@ PATH: Final = "/-/pieces"
 OFFERS: Final = "&offers=1"
 PIECE_HEADER: Final = "Skvaller-Piece"
 OBJECTS_MAX: Final = 3
-"""As many as a runtime pulls at a time."""
+"""The number of layers that a runtime downloads at a time."""
 BEGUN_MAX: Final = 16
 OBJECT_BYTES_MAX: Final = 2**43
 

@@ -1,4 +1,4 @@
-"""Questions that travel together get the answers that each would have got alone."""
+"""Questions in a batch get the same answers as single questions."""
 
 import asyncio
 
@@ -13,12 +13,12 @@ from tests.simulated_time import run
 
 
 def answer(_member, question):
-    """`number size`: the question itself, filled up to that size."""
+    """Answer the question `number size` with the question itself, padded to that size."""
     return question.ljust(int(question.split()[1]))
 
 
 class Members:
-    """`old` knows no batches, and `gone` does not answer."""
+    """`old` does not support batches, and `gone` does not answer."""
 
     def __init__(self):
         self.sent = []
@@ -39,7 +39,7 @@ class Members:
 
 
 def ask_all(questions, *, batched=True):
-    """The answers (None: there was none), and to whom each message went."""
+    """Return the answers (None for a missing one), and the recipient of each message."""
 
     async def scene():
         members = Members()
@@ -51,7 +51,7 @@ def ask_all(questions, *, batched=True):
     return run(scene())
 
 
-def test_each_member_that_takes_batches_gets_one_message():
+def test_each_member_that_supports_batches_gets_one_message():
     questions = [(name, b"%d 0" % number) for number in range(4) for name in ("ann", "bob", "old", "gone")]
     assert sorted(ask_all(questions)[1]) == ["ann", "bob", "gone", *["old"] * 4]
 
@@ -66,12 +66,12 @@ def test_each_member_that_takes_batches_gets_one_message():
         max_size=3 * QUESTIONS_MAX,
     )
 )
-def test_the_answers_are_those_to_single_questions(drawn):
+def test_a_batch_gets_the_same_answers_as_single_questions(drawn):
     questions = [(name, (b"%d %b" % (at, size)).ljust(length)) for at, (name, size, length) in enumerate(drawn)]
     assert ask_all(questions)[0] == ask_all(questions, batched=False)[0]
 
 
-def test_who_stops_waiting_does_not_cost_the_others_their_answers():
+def test_a_cancelled_question_does_not_affect_the_rest_of_its_batch():
     async def scene():
         asked = Batches(Members(), lambda _: True)
         waiting = [asyncio.create_task(asked.ask("ann", b"%d 0" % number, 0.5)) for number in range(4)]

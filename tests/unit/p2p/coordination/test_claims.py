@@ -1,4 +1,4 @@
-"""Asking coordinators: the next in rank when the first does not answer, and words in the order of their saying."""
+"""A claim goes to the next coordinator when the first does not answer, and messages arrive in order."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_the_next_in_rank_knows_the_leader_when_the_first_goes() -> None:
 
 
 @pytest.mark.parametrize("case", ["at once", "renewed", "granted by the second"])
-def test_the_end_of_a_lease_is_told_to_those_that_know_of_it(case: str) -> None:
+def test_a_release_goes_to_the_coordinators_that_know_the_lease(case: str) -> None:
     async def scene(cluster: FakeCluster) -> None:
         claims = cluster.claims_of("bob")
         if case == "granted by the second":
@@ -88,7 +88,7 @@ def test_the_end_of_a_lease_is_told_to_those_that_know_of_it(case: str) -> None:
     play(scene)
 
 
-def test_the_next_in_rank_makes_a_leader_when_nobody_knew_of_one() -> None:
+def test_the_next_in_rank_grants_the_lease_if_no_leader_is_known() -> None:
     async def scene(cluster: FakeCluster) -> None:
         cluster.gone.add(RANKS[0])
         claims = cluster.claims_of("bob")
@@ -102,7 +102,7 @@ def test_the_next_in_rank_makes_a_leader_when_nobody_knew_of_one() -> None:
 
 
 @pytest.mark.parametrize(("gone", "waits_s"), [(1, ANSWER_S), (2, 1.2 * ANSWER_S)])
-def test_those_that_do_not_answer_are_waited_for_together_and_once_in_a_while(gone: int, waits_s: float) -> None:
+def test_silent_coordinators_are_waited_for_together_and_only_occasionally(gone: int, waits_s: float) -> None:
     async def scene(cluster: FakeCluster) -> None:
         cluster.gone.update(RANKS[:gone])
         claims, loop = cluster.claims_of("dan"), asyncio.get_running_loop()
@@ -120,7 +120,7 @@ def test_those_that_do_not_answer_are_waited_for_together_and_once_in_a_while(go
     play(scene)
 
 
-def test_all_who_wait_for_a_silent_coordinator_go_to_the_next_together() -> None:
+def test_all_claims_at_a_silent_coordinator_move_to_the_next_together() -> None:
     async def scene(cluster: FakeCluster) -> None:
         cluster.gone.add(RANKS[0])
         claims, loop = cluster.claims_of("dan"), asyncio.get_running_loop()
@@ -159,7 +159,7 @@ def test_an_answer_that_is_lost_ends_no_other_question_to_a_coordinator_that_ans
     play(scene)
 
 
-def test_a_late_coordinator_has_the_path_to_it_checked_and_leads_to_no_second_leader() -> None:
+def test_a_late_coordinator_is_probed_and_causes_no_second_leader() -> None:
     async def scene(cluster: FakeCluster) -> None:
         late: list[str] = []
         claims = Claims(cluster.node("ann"), cluster.claims_of("ann").roster, late=late.extend)
@@ -173,7 +173,7 @@ def test_a_late_coordinator_has_the_path_to_it_checked_and_leads_to_no_second_le
     play(scene)
 
 
-def test_a_node_that_reaches_no_coordinator_goes_its_own_way() -> None:
+def test_a_node_that_reaches_no_coordinator_falls_back_without_a_lease() -> None:
     async def scene(cluster: FakeCluster) -> None:
         cluster.gone.update(NAMES)
         began = asyncio.get_running_loop().time()
@@ -183,7 +183,7 @@ def test_a_node_that_reaches_no_coordinator_goes_its_own_way() -> None:
     play(scene)
 
 
-def test_coordinators_that_are_busy_are_given_time_before_a_node_goes_its_own_way() -> None:
+def test_busy_coordinators_get_more_time_before_a_node_falls_back() -> None:
     async def scene(cluster: FakeCluster) -> None:
         assert await cluster.claims_of("ann").claim(CLAIM) == Lead()
         cluster.busy_s = 2 * ANSWER_S
@@ -192,7 +192,7 @@ def test_coordinators_that_are_busy_are_given_time_before_a_node_goes_its_own_wa
     play(scene)
 
 
-def test_a_lease_is_renewed_at_all_that_may_be_asked_until_it_ends_once() -> None:
+def test_a_lease_is_renewed_at_all_its_coordinators_and_released_once() -> None:
     async def scene(cluster: FakeCluster) -> None:
         claims = cluster.claims_of("ann")
         lease = claims.hold(Scope.CLUSTER, OBJECT, 0)
@@ -227,7 +227,7 @@ def test_a_claim_does_not_overtake_the_release_before_it() -> None:
     play(scene)
 
 
-def test_a_giver_says_whether_it_is_too_slow_and_one_that_is_gone_says_nothing() -> None:
+def test_an_uploader_reports_whether_it_is_too_slow_unless_it_is_gone() -> None:
     async def scene(cluster: FakeCluster) -> None:
         claims = cluster.claims_of("ann")
         cluster.paces["bob"].note(100e6)
@@ -258,7 +258,7 @@ def test_a_coordinator_that_stays_silent_costs_time_once() -> None:
     play(scene)
 
 
-def test_nobody_waits_for_a_coordinator_to_which_the_path_is_closed_meanwhile() -> None:
+def test_a_claim_stops_waiting_for_a_coordinator_that_becomes_unreachable() -> None:
     async def scene(cluster: FakeCluster) -> None:
         cluster.gone.update(RANKS[:2])
 
@@ -293,7 +293,7 @@ def test_a_coordinator_that_cannot_be_reached_as_a_peer_is_asked_last() -> None:
 
 
 def names(number: int) -> Iterator[str]:
-    """Names of objects, others for each number."""
+    """Yield object names that differ for each number."""
     return (f"registry.test sha256:{number}-{other}" for other in itertools.count())
 
 

@@ -1,4 +1,4 @@
-"""Which layers a node takes before its runtime asks, and for how long it keeps them."""
+"""Which layers a node downloads before its runtime requests them, and for how long it keeps them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LAYERS = [Digest("sha256", f"{number:064x}") for number in range(8)]
 
 
 class Node:
-    """A node whose layers come from `giver`, which takes the layers `next_door`."""
+    """A node whose layers come from `giver`, which is downloading the layers `next_door`."""
 
     def __init__(self):
         self.giver, self.chains, self.error = "alice", True, None
@@ -61,7 +61,7 @@ async def node(monkeypatch):
     assert not node.kept
 
 
-async def test_what_a_neighbour_takes_is_kept_until_the_runtime_asks(node):
+async def test_a_layer_that_a_neighbour_downloads_is_kept_until_the_runtime_requests_it(node):
     node.next_door = {2}
     await node.asks(0, 7)
     assert node.kept == {2}
@@ -69,7 +69,7 @@ async def test_what_a_neighbour_takes_is_kept_until_the_runtime_asks(node):
     assert not node.kept
 
 
-async def test_it_is_let_go_when_the_pull_ends_without_it(node):
+async def test_an_extra_layer_is_released_when_the_pull_ends_without_it(node):
     node.next_door = {0}
     await node.asks(1)
     assert node.kept == {0}
@@ -78,26 +78,26 @@ async def test_it_is_let_go_when_the_pull_ends_without_it(node):
     assert not node.kept
 
 
-async def test_a_runtime_that_asks_in_order_gets_no_more_than_that(node):
+async def test_a_runtime_that_requests_layers_in_order_causes_no_extra_download(node):
     node.next_door = set(range(8))
     await node.asks(0, 1, 2)
     assert not node.questions
 
 
-async def test_few_layers_of_an_image_are_taken(node):
+async def test_the_number_of_extra_layers_per_image_is_limited(node):
     node.next_door = set(range(8))
     await node.asks(7)
     assert node.kept == set(range(LAYERS_MAX))
 
 
-async def test_no_more_layers_come_than_a_node_can_pass_on(node):
+async def test_a_node_downloads_no_more_layers_than_it_has_upload_slots(node):
     node.next_door = set(range(8))
     await node.asks(1, 2, 7)
     assert node.kept == {0}
 
 
 @pytest.mark.parametrize("next_door", [set(), {6}, None])
-async def test_neighbours_that_take_nothing_near_or_are_silent_cost_few_questions(node, next_door):
+async def test_idle_or_silent_neighbours_cost_few_requests(node, next_door):
     node.next_door = next_door
     await node.asks(0, 1, 7)
     assert not node.kept
@@ -105,7 +105,7 @@ async def test_neighbours_that_take_nothing_near_or_are_silent_cost_few_question
 
 
 @pytest.mark.parametrize(("giver", "chains"), [("", True), ("alice", False)])
-async def test_nobody_is_asked_by_a_node_that_is_alone_or_in_a_large_zone(node, giver, chains):
+async def test_a_node_that_is_alone_or_in_a_large_zone_polls_no_neighbour(node, giver, chains):
     node.giver, node.chains, node.next_door = giver, chains, {1}
     await node.asks(7)
     assert not node.questions
@@ -113,7 +113,7 @@ async def test_nobody_is_asked_by_a_node_that_is_alone_or_in_a_large_zone(node, 
 
 
 @pytest.mark.parametrize("error", [UnavailableError("nobody gives it"), OSError("no descriptor is left")])
-async def test_a_layer_that_cannot_be_had_is_left_to_the_runtime(node, error):
+async def test_a_layer_that_cannot_be_fetched_is_left_to_the_runtime(node, error):
     node.next_door, node.error = {1}, error
     await node.asks(7)
     node.error = None

@@ -85,7 +85,7 @@ class Desk:
         self.now += seconds
 
     def contest(self, *members: str, **about: object) -> list[Verdict]:
-        """All claim again and again until one leads; what each was told last."""
+        """All members claim repeatedly until one leads. Returns the last verdict of each."""
         for _ in range(20):
             told = [self.claim(member, **about) for member in members]
             if Lead() in told:
@@ -94,7 +94,7 @@ class Desk:
         raise AssertionError("nobody leads")
 
 
-def test_the_first_that_claims_leads_and_the_others_follow() -> None:
+def test_the_first_node_that_claims_leads_and_the_others_follow() -> None:
     desk = Desk()
     assert desk.claim("ann") == Lead()
     assert desk.claim("bob") == Follow("ann")
@@ -124,7 +124,7 @@ def test_a_lease_that_is_renewed_holds() -> None:
     assert desk.claim("bob") == Follow("ann")
 
 
-def test_a_lease_that_is_not_renewed_is_over() -> None:
+def test_a_lease_that_is_not_renewed_expires() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.wait(RENEWED_S - AN_INSTANT_S)
@@ -133,7 +133,7 @@ def test_a_lease_that_is_not_renewed_is_over() -> None:
     assert Lead() in desk.contest("bob", "cyd")
 
 
-def test_a_leader_that_is_gone_leads_no_more() -> None:
+def test_a_leader_that_has_left_loses_its_lease() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob")
@@ -153,7 +153,7 @@ def test_a_leader_that_is_thought_to_be_gone_and_renews_is_followed() -> None:
     assert desk.claim("bob") == Follow("ann")
 
 
-def test_another_leader_takes_the_place_of_one_that_is_gone() -> None:
+def test_a_new_leader_replaces_one_that_has_left() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.gone.add("ann")
@@ -162,7 +162,7 @@ def test_another_leader_takes_the_place_of_one_that_is_gone() -> None:
     assert desk.claim("cyd") == Follow("bob")
 
 
-def test_a_leader_that_a_follower_lost_and_that_comes_further_keeps_its_lease() -> None:
+def test_a_leader_that_makes_progress_keeps_its_lease_although_a_follower_lost_it() -> None:
     desk = Desk()
     desk.claim("ann")
     assert desk.claim("bob", lost=("ann",)) == Wait(AGAIN_S)
@@ -172,7 +172,7 @@ def test_a_leader_that_a_follower_lost_and_that_comes_further_keeps_its_lease() 
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_one_that_alone_cannot_reach_the_leader_gets_it_from_another_follower() -> None:
+def test_the_only_node_that_cannot_reach_the_leader_follows_another_follower() -> None:
     desk = Desk()
     desk.claim("ann")
     assert desk.claim("bob") == Follow("ann")
@@ -187,7 +187,7 @@ def test_one_that_alone_cannot_reach_the_leader_gets_it_from_another_follower() 
     assert desk.claim("cyd", **lost) == Wait(AGAIN_S)
 
 
-def test_a_leader_that_a_follower_lost_and_that_renews_but_comes_no_further_is_replaced_by_one() -> None:
+def test_a_lost_leader_that_renews_without_progress_is_replaced_by_one_node() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.renew("ann", 7)
@@ -204,9 +204,7 @@ def test_a_leader_that_a_follower_lost_and_that_renews_but_comes_no_further_is_r
 
 @pytest.mark.parametrize("scope", Scope)
 @pytest.mark.parametrize("comes", [0, 1])
-def test_a_leader_that_a_follower_calls_barren_is_followed_and_replaced_if_nothing_comes(
-    comes: int, scope: Scope
-) -> None:
+def test_a_leader_without_bytes_is_followed_and_then_replaced_if_none_arrive(comes: int, scope: Scope) -> None:
     desk = Desk(scope=scope)
     desk.claim("ann")
     barren_s = STARVED_S if scope is Scope.ZONE else BARREN_S
@@ -224,7 +222,7 @@ def test_a_leader_that_a_follower_calls_barren_is_followed_and_replaced_if_nothi
     assert desk.claim("bob", barren=("ann",)) == (Follow("ann") if comes else Lead())
 
 
-def test_a_leader_that_asks_whether_it_leads_makes_way_for_one_that_takes_over_and_leads_on_if_none_does() -> None:
+def test_a_leader_that_claims_again_yields_to_a_successor_and_continues_if_there_is_none() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob", barren=("ann",))
@@ -238,7 +236,7 @@ def test_a_leader_that_asks_whether_it_leads_makes_way_for_one_that_takes_over_a
 
 
 @pytest.mark.parametrize("done", [False, True])
-def test_a_leader_that_has_gone_past_what_another_wants_is_replaced_for_those_behind(done: bool) -> None:
+def test_a_leader_that_dropped_the_bytes_that_followers_need_is_replaced_for_them(done: bool) -> None:
     desk = Desk(scope=Scope.ZONE)
     desk.claim("ann")
     desk.renew("ann", 50)
@@ -257,7 +255,7 @@ def test_a_leader_that_has_gone_past_what_another_wants_is_replaced_for_those_be
     assert desk.claim("cyd") == Follow("bob")
 
 
-def test_a_leader_that_has_not_what_another_has_already_is_no_reason_for_one_more() -> None:
+def test_a_leader_that_is_behind_a_follower_causes_no_second_leader() -> None:
     desk = Desk(scope=Scope.ZONE)
     desk.claim("ann")
     desk.renew("ann", 50)
@@ -268,7 +266,7 @@ def test_a_leader_that_has_not_what_another_has_already_is_no_reason_for_one_mor
 
 
 def deposed() -> Desk:
-    """Ann had nothing for some time, and bob leads now, who has nothing either; ann goes on and does not know."""
+    """Ann had no bytes for some time, so bob leads now and has none either. Ann does not know, and continues."""
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob", barren=("ann",))
@@ -281,7 +279,7 @@ def deposed() -> Desk:
     return desk
 
 
-def test_a_leader_that_was_only_slow_leads_again_when_it_comes_further_and_its_successor_has_nothing() -> None:
+def test_a_slow_leader_regains_its_lease_if_it_progresses_while_its_successor_has_nothing() -> None:
     desk = deposed()
     desk.renew("ann")
     assert desk.claim("cyd") == Follow("bob")
@@ -291,14 +289,14 @@ def test_a_leader_that_was_only_slow_leads_again_when_it_comes_further_and_its_s
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_a_leader_that_was_only_slow_is_followed_when_it_has_all_and_its_successor_nothing() -> None:
+def test_a_slow_leader_is_followed_if_it_finishes_while_its_successor_has_nothing() -> None:
     desk = deposed()
     small = Small("text/plain", b"x")
     desk.release("ann", End.DONE, small=small)
     assert desk.claim("cyd") == Given(small)
 
 
-def test_a_leader_that_was_only_slow_does_not_take_the_place_of_one_that_has_something() -> None:
+def test_a_slow_leader_does_not_replace_a_successor_that_has_bytes() -> None:
     desk = deposed()
     desk.renew("bob", 1)
     desk.renew("ann", 2)
@@ -307,7 +305,7 @@ def test_a_leader_that_was_only_slow_does_not_take_the_place_of_one_that_has_som
     assert desk.claim("cyd") == Follow("bob")
 
 
-def test_one_whose_lease_was_passed_on_and_that_comes_no_further_does_not_have_it_back() -> None:
+def test_a_replaced_leader_without_progress_does_not_regain_its_lease() -> None:
     desk = deposed()
     desk.renew("bob", 40)
     desk.release("bob", End.LOST)
@@ -317,7 +315,7 @@ def test_one_whose_lease_was_passed_on_and_that_comes_no_further_does_not_have_i
     assert desk.claim("cyd", offset=40, lost=("bob",)) == Lead()
 
 
-def test_one_that_has_the_whole_object_is_not_doubted_for_what_was_before() -> None:
+def test_a_finished_leader_is_not_doubted_for_earlier_reports() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob", lost=("ann",))
@@ -326,7 +324,7 @@ def test_one_that_has_the_whole_object_is_not_doubted_for_what_was_before() -> N
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_a_leader_that_pauses_far_ahead_of_one_that_lost_it_keeps_its_lease() -> None:
+def test_a_leader_that_pauses_far_ahead_of_the_follower_that_lost_it_keeps_its_lease() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.renew("ann", 2 * AHEAD_BYTES)
@@ -337,7 +335,7 @@ def test_a_leader_that_pauses_far_ahead_of_one_that_lost_it_keeps_its_lease() ->
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_a_leader_is_not_doubted_because_the_one_before_it_was_barren() -> None:
+def test_a_leader_is_not_doubted_because_its_predecessor_had_no_bytes() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob", barren=("cyd",))
@@ -345,7 +343,7 @@ def test_a_leader_is_not_doubted_because_the_one_before_it_was_barren() -> None:
     assert desk.claim("bob") == Follow("ann")
 
 
-def test_a_leader_that_goes_on_after_its_lease_was_over_has_it_again_if_nobody_else_has() -> None:
+def test_a_leader_regains_its_expired_lease_if_no_other_node_has_it() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.claim("bob", lost=("ann",))
@@ -377,7 +375,7 @@ def test_a_leader_that_several_lost_is_replaced_when_one_renewal_is_overdue() ->
     assert desk.claim(followers[0], offset=5, lost=("ann",)) == Lead()
 
 
-def test_a_leader_that_several_lost_and_that_renews_with_more_leads_on() -> None:
+def test_a_leader_that_several_lost_keeps_its_lease_if_it_renews_with_progress() -> None:
     desk = Desk()
     desk.claim("ann")
     for number in range(SEVERAL):
@@ -387,7 +385,7 @@ def test_a_leader_that_several_lost_and_that_renews_with_more_leads_on() -> None
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_a_leader_that_crashed_and_comes_back_does_not_lead_those_that_have_more() -> None:
+def test_a_restarted_leader_does_not_lead_nodes_that_have_more_bytes() -> None:
     desk = Desk()
     assert desk.claim("first") == Lead()
     desk.renew("first", 50)
@@ -400,7 +398,7 @@ def test_a_leader_that_crashed_and_comes_back_does_not_lead_those_that_have_more
     assert desk.claim("first") == Follow("second")
 
 
-def test_doubt_that_is_repeated_does_not_put_off_the_end_of_a_lease() -> None:
+def test_repeated_reports_do_not_postpone_the_end_of_a_lease() -> None:
     desk = Desk()
     desk.claim("ann")
     began = desk.now
@@ -409,7 +407,7 @@ def test_doubt_that_is_repeated_does_not_put_off_the_end_of_a_lease() -> None:
         assert desk.now - began < DOUBTED_S + 2 * AGAIN_S
 
 
-def test_the_most_advanced_of_those_that_lost_their_leader_leads() -> None:
+def test_the_orphaned_follower_with_most_bytes_leads() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.LOST)
@@ -445,7 +443,7 @@ def test_a_leader_that_shows_up_ends_the_contest() -> None:
     assert desk.claim("cyd", offset=5) == Lead()
 
 
-def test_one_that_has_the_whole_object_is_followed_for_a_while() -> None:
+def test_a_finished_leader_is_followed_for_a_while() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.DONE)
@@ -456,7 +454,7 @@ def test_one_that_has_the_whole_object_is_followed_for_a_while() -> None:
 
 
 @pytest.mark.parametrize("later_s", [0.0, DONE_S + 1, OBJECT_IDLE_S + 1])
-def test_one_that_had_the_whole_object_and_is_lost_is_replaced_by_the_most_advanced(later_s: float) -> None:
+def test_a_finished_leader_that_is_lost_is_replaced_by_the_node_with_most_bytes(later_s: float) -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.DONE)
@@ -470,7 +468,7 @@ def test_one_that_had_the_whole_object_and_is_lost_is_replaced_by_the_most_advan
     assert desk.claim("bob", lost=("ann",)) == Follow("cyd")
 
 
-def test_one_that_had_the_whole_object_and_is_lost_by_one_alone_is_replaced_at_the_next_claim() -> None:
+def test_a_finished_leader_that_only_one_node_lost_is_replaced_at_the_next_claim() -> None:
     desk = Desk()
     assert desk.claim("bob", lost=("ann",)) == Wait(AGAIN_S)
     desk.wait(AGAIN_S)
@@ -499,7 +497,7 @@ def test_a_small_object_that_is_too_old_takes_no_memory() -> None:
     assert sys.getrefcount(body) == kept - 1
 
 
-def test_what_another_than_the_leader_releases_changes_nothing() -> None:
+def test_a_release_from_a_node_that_does_not_lead_changes_nothing() -> None:
     desk = Desk()
     desk.claim("ann")
     for end in End:
@@ -509,7 +507,7 @@ def test_what_another_than_the_leader_releases_changes_nothing() -> None:
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_a_refusal_lets_one_that_is_known_lead_and_all_others_probe_at_once() -> None:
+def test_after_a_refusal_a_client_with_credentials_leads_and_all_others_probe_at_once() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.REFUSED)
@@ -518,7 +516,7 @@ def test_a_refusal_lets_one_that_is_known_lead_and_all_others_probe_at_once() ->
     assert desk.claim("dan") == Follow("eve")
 
 
-def test_when_the_most_advanced_is_refused_one_that_is_as_far_leads_and_not_the_next_that_comes() -> None:
+def test_when_the_leader_is_refused_a_node_with_as_many_bytes_leads() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.LOST)
@@ -531,7 +529,7 @@ def test_when_the_most_advanced_is_refused_one_that_is_as_far_leads_and_not_the_
     assert desk.claim("cyd", offset=5, known=True) == Follow("dan")
 
 
-def test_when_the_most_advanced_is_refused_and_nobody_is_as_far_another_one_leads() -> None:
+def test_when_the_leader_is_refused_and_no_node_has_as_many_bytes_another_one_leads() -> None:
     desk = Desk()
     desk.claim("ann", offset=9)
     desk.release("ann", End.REFUSED)
@@ -552,7 +550,7 @@ def test_a_refusal_is_forgotten() -> None:
 
 @pytest.mark.parametrize(("retry_s", "closed_s"), [(7.0, 7.0), (1e6, CLOSED_S_MAX)])
 @pytest.mark.parametrize("registry", [False, True])
-def test_a_registry_that_has_had_enough_is_left_alone_and_then_asked_by_one(
+def test_a_rate_limited_registry_is_not_asked_until_one_node_retries(
     retry_s: float, closed_s: float, registry: bool
 ) -> None:
     desk = Desk()
@@ -565,7 +563,7 @@ def test_a_registry_that_has_had_enough_is_left_alone_and_then_asked_by_one(
     assert [desk.claim(name) for name in ("bob", "cyd")] == [Lead(), Follow("bob")]
 
 
-def test_a_registry_that_does_not_answer_is_left_alone_when_two_members_found_so() -> None:
+def test_a_registry_that_did_not_answer_two_members_is_not_asked_for_a_while() -> None:
     desk = Desk()
     desk.claim("ann")
     desk.release("ann", End.CLOSED)
@@ -574,7 +572,7 @@ def test_a_registry_that_does_not_answer_is_left_alone_when_two_members_found_so
     assert desk.claim("cyd") == Closed(PATIENCE_S, registry=False)
 
 
-def test_who_waited_too_long_escapes_and_escapes_are_rationed() -> None:
+def test_a_node_that_waited_too_long_falls_back_within_a_quota() -> None:
     desk = Desk()
     desk.claim("ann")
 
@@ -593,14 +591,14 @@ def test_who_waited_too_long_escapes_and_escapes_are_rationed() -> None:
     assert isinstance(desk.claim("new"), Follow), "who escapes is not followed, and the leader still leads"
 
 
-def test_who_waited_less_does_not_escape() -> None:
+def test_a_node_that_waited_less_does_not_fall_back() -> None:
     desk = Desk()
     desk.claim("ann")
     assert desk.claim("bob", waited_s=PATIENCE_S - AN_INSTANT_S) == Follow("ann")
 
 
 @pytest.mark.parametrize("how", ["lost", "absent"])
-def test_one_that_cannot_follow_the_leader_escapes_sooner(how: str) -> None:
+def test_a_node_that_cannot_follow_the_leader_falls_back_sooner(how: str) -> None:
     desk = Desk()
     desk.claim("ann")
     assert desk.claim("bob", waited_s=STRANDED_S - AN_INSTANT_S, **{how: ("ann",)}) != Lead(escape=True)
@@ -615,14 +613,14 @@ def test_a_coordinator_that_took_over_gives_the_leader_time_to_show_up() -> None
     assert desk.claim("bob", second=True) == Follow("ann")
 
 
-def test_a_coordinator_that_took_over_makes_a_leader_when_none_shows_up() -> None:
+def test_a_coordinator_that_took_over_grants_the_lease_if_no_leader_shows_up() -> None:
     desk = Desk()
     began = desk.now
     assert desk.contest("bob", second=True) == [Lead()]
     assert desk.now - began <= SECOND_GRACE_S + AGAIN_S
 
 
-def test_the_time_in_which_the_one_before_it_did_not_answer_counts_unless_it_is_young_itself() -> None:
+def test_the_silence_of_the_previous_coordinator_shortens_the_grace_unless_this_one_is_new() -> None:
     desk = Desk()
     assert desk.claim("bob", second=True, waited_s=SECOND_GRACE_S - 0.125) == Wait(0.125)
     assert desk.claim("bob", second=True, waited_s=SECOND_GRACE_S) == Lead()
@@ -637,7 +635,7 @@ def test_a_young_coordinator_gives_the_leader_time_to_show_up() -> None:
     assert desk.claim("bob") == Lead()
 
 
-def test_a_renewal_of_a_lease_that_is_not_known_is_believed() -> None:
+def test_a_renewal_of_an_unknown_lease_creates_it() -> None:
     desk = Desk()
     desk.renew("ann", 7)
     assert desk.claim("bob") == Follow("ann")
@@ -650,7 +648,9 @@ def test_a_second_leader_does_not_replace_one_that_holds_the_lease() -> None:
     assert desk.claim("cyd") == Follow("ann")
 
 
-def test_what_is_remembered_has_a_limit_and_the_longest_unasked_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_objects_is_limited_and_the_least_recently_used_goes_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(leases, "OBJECTS_MAX", 3)
     desk = Desk()
 
@@ -664,7 +664,7 @@ def test_what_is_remembered_has_a_limit_and_the_longest_unasked_goes_first(monke
     assert claim("bob", "two") == Lead()
 
 
-def test_an_object_that_nobody_asked_about_for_long_is_new_again() -> None:
+def test_an_idle_object_is_forgotten() -> None:
     desk = Desk()
     desk.contest("ann", second=True)
     desk.release("ann", End.REFUSED)
@@ -672,7 +672,7 @@ def test_an_object_that_nobody_asked_about_for_long_is_new_again() -> None:
     assert desk.claim("bob", second=True) == Wait(AGAIN_S)
 
 
-def test_a_ration_doubles_and_begins_anew_after_a_rest() -> None:
+def test_the_quota_doubles_and_resets_after_a_pause() -> None:
     ration = Ration(1, 1.0)
     assert [ration.take(0.0), ration.take(0.5)] == [True, False]
     assert [ration.take(1.0), ration.take(1.1), ration.take(1.2)] == [True, True, False]

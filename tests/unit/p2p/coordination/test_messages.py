@@ -1,4 +1,4 @@
-"""What members of the herd say to each other: everything comes through, and nothing else gets in."""
+"""Messages to and from coordinators survive a round trip, and anything else is refused."""
 
 from __future__ import annotations
 
@@ -59,12 +59,12 @@ anything = st.recursive(
 
 
 @given(questions)
-def test_every_question_comes_through(question: Question) -> None:
+def test_every_question_survives_a_round_trip(question: Question) -> None:
     assert read_question(write(question)) == question
 
 
 @given(verdicts)
-def test_every_verdict_comes_through(verdict: Verdict) -> None:
+def test_every_verdict_survives_a_round_trip(verdict: Verdict) -> None:
     assert read_verdict(write(verdict)) == verdict
 
 
@@ -81,7 +81,7 @@ def test_documents_of_any_kind_are_read_or_refused(word: str, document: object) 
 
 
 @given(questions | verdicts, st.data())
-def test_a_message_with_one_value_of_another_kind_is_read_or_refused(
+def test_a_message_with_a_value_of_the_wrong_type_is_read_or_refused(
     message: Question | Verdict, data: st.DataObject
 ) -> None:
     word, values = orjson.loads(write(message))
@@ -91,7 +91,7 @@ def test_a_message_with_one_value_of_another_kind_is_read_or_refused(
 
 
 def refused_or_read(data: bytes) -> None:
-    """What is read is a message again, the same one; anything else is a ValueError."""
+    """Check that the data is either refused with a ValueError, or read as a message that survives a round trip."""
     for read in (read_question, read_verdict):
         try:
             message = read(data)
@@ -127,7 +127,7 @@ def test_a_question_that_is_not_well_formed_is_refused(document: object) -> None
         read_question(orjson.dumps(document))
 
 
-def test_a_verdict_is_no_question_and_a_question_no_verdict() -> None:
+def test_questions_and_verdicts_are_not_interchangeable() -> None:
     with pytest.raises(ValueError, match="unknown word"):
         read_question(write(Lead()))
     with pytest.raises(ValueError, match="unknown word"):

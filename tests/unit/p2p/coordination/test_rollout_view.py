@@ -1,4 +1,4 @@
-"""Watching a herd: whoever looks finds all of it, whatever the others say, and asks only so many."""
+"""A survey finds all nodes of a rollout, tolerates invalid responses, and asks a limited number of members."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SIZE = 1000
 
 @dataclass
 class Herd:
-    """Members of a cluster, each with its part; those of no part do not answer."""
+    """The members of a cluster, each with its part in the rollout. Members without a part do not answer."""
 
     parts: dict[str, Part | bytes | None]
     whole: list[str] = field(default_factory=list)
@@ -97,7 +97,7 @@ def coordinator(herd: Herd) -> str:
 
 
 def tree_of(nodes: int, watcher: Part) -> Herd:
-    """A leader, two below it, two below each of these, and so on, which one watches from outside."""
+    """A binary tree of followers below a leader, surveyed by a node outside it."""
     parts: dict[str, Part | bytes | None] = {"me": watcher}
     for number in range(nodes):
         readers = tuple(f"n{child}" for child in (2 * number + 1, 2 * number + 2) if child < nodes)
@@ -115,7 +115,7 @@ def givers(seen: dict[str, Any]) -> dict[str, str]:
     return {node["name"]: node["giver"] for node in seen["nodes"]}
 
 
-def test_a_herd_of_which_one_is_no_part_is_found_through_its_coordinators() -> None:
+def test_a_node_finds_a_rollout_without_it_through_the_coordinators() -> None:
     async def scene() -> None:
         seen = await tree_of(100, Part()).look()
         assert givers(seen) == {f"n{number}": f"n{(number - 1) // 2}" if number else "" for number in range(100)}
@@ -126,7 +126,7 @@ def test_a_herd_of_which_one_is_no_part_is_found_through_its_coordinators() -> N
     play(scene)
 
 
-def test_a_follower_finds_the_herd_through_its_giver_when_no_coordinator_answers() -> None:
+def test_a_follower_finds_the_rollout_through_its_uploader_when_no_coordinator_answers() -> None:
     async def scene() -> None:
         herd = Herd({"me": Part(taking=True, giver="ann", done=5, size=SIZE), "bob": Part(), "dan": None})
         herd.parts["ann"] = Part(taking=True, done=9, size=SIZE, readers=("me", "dan"))
@@ -137,7 +137,7 @@ def test_a_follower_finds_the_herd_through_its_giver_when_no_coordinator_answers
     play(scene)
 
 
-def test_who_gives_from_its_store_is_the_root_of_those_that_it_gives_to() -> None:
+def test_a_holder_is_the_root_of_its_downloaders() -> None:
     async def scene() -> None:
         many: dict[str, Part | bytes | None] = {f"other-{number}": Part() for number in range(20)}
         herd = Herd({"me": Part(), "ann": Part(held=True, size=SIZE, readers=("bob",)), **many}, whole=["ann"])
@@ -147,7 +147,7 @@ def test_who_gives_from_its_store_is_the_root_of_those_that_it_gives_to() -> Non
     play(scene)
 
 
-def test_a_herd_larger_than_a_look_is_told_as_far_as_it_was_asked() -> None:
+def test_a_rollout_that_exceeds_a_survey_is_reported_in_part() -> None:
     async def scene() -> None:
         herd = tree_of(2000, Part())
         seen = await herd.look()
@@ -181,7 +181,7 @@ def test_nodes_that_are_silent_cost_a_bounded_time() -> None:
         orjson.dumps({"readers": ["x"] * (NAMES_MAX + 1)}),
     ],
 )
-def test_nonsense_is_no_answer(nonsense: bytes) -> None:
+def test_an_invalid_response_counts_as_no_answer(nonsense: bytes) -> None:
     async def scene() -> None:
         herd = Herd({"me": Part(taking=True, giver="ann", size=SIZE), "ann": nonsense})
         seen = await herd.look()
@@ -190,7 +190,7 @@ def test_nonsense_is_no_answer(nonsense: bytes) -> None:
     play(scene)
 
 
-def test_however_many_look_the_nodes_are_asked_once_in_a_turn() -> None:
+def test_concurrent_viewers_share_one_survey() -> None:
     async def scene() -> None:
         herd = Herd({"me": Part(), "ann": Part(taking=True, size=SIZE)})
         watch = HerdWatch(herd.own_part, herd, herd)
@@ -232,7 +232,7 @@ def test_a_member_that_cannot_be_asked_for_lack_of_descriptors_counts_as_silent(
     play(scene)
 
 
-def test_the_command_draws_every_node_once_even_if_what_they_say_is_no_tree() -> None:
+def test_the_command_draws_every_node_once_even_if_the_reports_form_no_tree() -> None:
     async def scene() -> None:
         herd = Herd({"me": Part(taking=True, giver="ann", done=500, size=SIZE)})
         herd.parts["ann"] = Part(taking=True, giver="me", done=250, size=SIZE, readers=("me", "cyd"))
@@ -246,7 +246,7 @@ def test_the_command_draws_every_node_once_even_if_what_they_say_is_no_tree() ->
     assert list(herd_lines({"nodes": []})) == ["no node is downloading it"]
 
 
-def test_relays_are_asked_who_gave_an_object_and_those_that_do_not_say_cost_a_bounded_time() -> None:
+def test_relays_are_asked_for_origins_and_silent_ones_cost_a_bounded_time() -> None:
     async def scene() -> None:
         herd = Herd({"me": Part(), "bob": Part(), "cyd": None, "dan": b"[]"})
         herd.parts["ann"] = Part(givers=("upstream", "bob"), relays=("fay", "me"))
@@ -262,7 +262,7 @@ def test_relays_are_asked_who_gave_an_object_and_those_that_do_not_say_cost_a_bo
     play(scene)
 
 
-def test_relays_that_name_ever_more_are_not_asked_without_end() -> None:
+def test_the_search_through_relays_that_name_further_relays_is_limited() -> None:
     async def scene() -> None:
         chain = {f"n{number}": Part(givers=("ann",), relays=(f"n{number + 1}",)) for number in range(100)}
         herd = Herd({"me": Part(), **chain})
@@ -273,7 +273,7 @@ def test_relays_that_name_ever_more_are_not_asked_without_end() -> None:
     play(scene)
 
 
-async def test_members_answer_members_and_nobody_else() -> None:
+async def test_only_members_may_ask_about_a_rollout() -> None:
     mac, stranger = PeerMac(b"k" * 32), PeerMac(b"x" * 32)
     ann = Target("ann", "1.1")
     door = Middleware(PeerMacMiddleware, observer=Metrics().face("peer"), mac=mac, me=lambda: ann)

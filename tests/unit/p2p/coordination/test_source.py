@@ -1,4 +1,4 @@
-"""Where a node of the herd gets an object from, with what it is told by coordinators; in simulated time."""
+"""Where a node gets an object from, depending on its coordinators' verdicts. Time is simulated."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ SMALL_REQUEST = LARGE_REQUEST.by_digest(Digest.of(SMALL))
 
 
 async def one_piece(_: FakeConnection) -> AsyncGenerator[Piece, None]:
-    """The whole blob as a piece that is still to come. The reader says how much of it has arrived."""
+    """Yield the whole blob as one chunk that is still arriving. The reader sets how much of it has arrived."""
     yield SocketPiece(NO_CONNECTION, len(DATA), 1.0)
 
 
@@ -59,7 +59,7 @@ async def settled(names: Sequence[str], failures: Sequence[SourceError] = ()) ->
     return cluster
 
 
-def test_one_goes_upstream_and_the_others_follow_it() -> None:
+def test_one_node_asks_the_registry_and_the_others_follow_it() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3", "a-4"])
         contents = await asyncio.gather(*(cluster.pull(each.name) for each in cluster.places))
@@ -81,7 +81,7 @@ def test_a_leader_that_cannot_be_reached_is_not_waited_for() -> None:
     play(scene)
 
 
-def test_one_takes_over_from_a_leader_that_was_found_gone_before_it_was_asked() -> None:
+def test_a_follower_takes_over_from_a_leader_that_is_already_known_to_be_down() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3", "a-4"])
         leader = cluster.herd("a-1")
@@ -127,7 +127,7 @@ def test_a_manifest_whose_holder_crashed_is_fetched_at_once() -> None:
     play(scene)
 
 
-def test_nobody_waits_for_a_registry_that_stays_out_of_order() -> None:
+def test_no_request_waits_for_a_registry_that_keeps_failing() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"], [UnavailableError("out of order", 9.0)])
         began = asyncio.get_running_loop().time()
@@ -140,7 +140,7 @@ def test_nobody_waits_for_a_registry_that_stays_out_of_order() -> None:
     play(scene)
 
 
-def test_a_lease_tells_how_far_a_piece_is_that_is_still_coming(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lease_reports_progress_within_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeConnection, "pieces", one_piece)
 
     async def scene() -> None:
@@ -174,7 +174,7 @@ def test_a_small_object_comes_with_the_answer() -> None:
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-def test_a_refusal_is_its_own_clients_and_the_next_one_leads(status: int) -> None:
+def test_a_refusal_affects_only_its_client_and_the_next_node_leads(status: int) -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"], [RefusedError(status)])
         with pytest.raises(RefusedError):
@@ -185,7 +185,7 @@ def test_a_refusal_is_its_own_clients_and_the_next_one_leads(status: int) -> Non
     play(scene)
 
 
-def test_a_registry_that_has_had_enough_is_asked_once_until_its_time_is_over() -> None:
+def test_a_rate_limited_registry_is_asked_once_until_the_limit_ends() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3"], [OverQuotaError("slow down", 5.0)])
         began = asyncio.get_running_loop().time()
@@ -196,7 +196,7 @@ def test_a_registry_that_has_had_enough_is_asked_once_until_its_time_is_over() -
     play(scene)
 
 
-def test_nobody_waits_for_a_registry_that_wants_to_be_left_alone_for_long() -> None:
+def test_no_request_waits_for_a_long_rate_limit() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3"], [OverQuotaError("slow down", 60.0)])
         began = asyncio.get_running_loop().time()
@@ -223,7 +223,7 @@ def test_a_rate_limit_on_manifests_does_not_stop_blobs() -> None:
     play(scene)
 
 
-def test_a_leader_that_was_left_for_being_slow_is_not_said_to_be_gone() -> None:
+def test_a_leader_that_was_left_for_being_slow_is_not_reported_as_lost() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"])
         leading = asyncio.create_task(cluster.pull("a-1"))
@@ -242,7 +242,7 @@ def test_a_leader_that_was_left_for_being_slow_is_not_said_to_be_gone() -> None:
     play(scene)
 
 
-def test_a_slow_holder_is_better_than_the_registry_when_it_is_the_only_one() -> None:
+def test_the_only_holder_is_kept_unless_the_registry_was_measured_to_be_faster() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"])
         cluster.holding, cluster.giving = {"a-1"}, {"a-1"}
@@ -254,7 +254,7 @@ def test_a_slow_holder_is_better_than_the_registry_when_it_is_the_only_one() -> 
     play(scene)
 
 
-def test_a_leader_that_nobody_can_follow_makes_way_for_another() -> None:
+def test_a_leader_that_cannot_be_followed_releases_its_lease() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3"])
         alone = await Unshared(cluster.herd("a-1")).open(LARGE_REQUEST)
@@ -281,7 +281,7 @@ def test_one_copy_crosses_into_each_zone() -> None:
     play(scene)
 
 
-def test_what_other_zones_hold_is_as_crowded_as_what_nobody_holds() -> None:
+def test_holders_in_other_zones_do_not_count_as_copies_in_this_one() -> None:
     async def scene() -> None:
         cluster = await settled([f"{zone}-{number}" for zone in "abc" for number in range(4)])
         cluster.holding = {f"{zone}-{number}" for zone in "ab" for number in range(4)}
@@ -298,7 +298,7 @@ def test_what_other_zones_hold_is_as_crowded_as_what_nobody_holds() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "beyond"), [(STARVED_S + 2, False), (TIMING.promised_s + 2, True)])
-def test_a_slot_in_the_own_zone_is_waited_for_before_the_same_bytes_cross_again(seconds: float, beyond: bool) -> None:
+def test_a_node_waits_for_a_slot_in_its_zone_before_it_asks_another_zone(seconds: float, beyond: bool) -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "b-1"])
         cluster.holding = cluster.full = {"a-1"}
@@ -312,7 +312,7 @@ def test_a_slot_in_the_own_zone_is_waited_for_before_the_same_bytes_cross_again(
 
 
 @pytest.mark.parametrize("what", ["holder", "coordinators"])
-def test_nobody_waits_longer_than_the_bound_though_what_it_asks_does_not_answer(what: str) -> None:
+def test_no_request_exceeds_the_time_limit_although_its_sources_hang(what: str) -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"])
         if what == "holder":
@@ -329,7 +329,7 @@ def test_nobody_waits_longer_than_the_bound_though_what_it_asks_does_not_answer(
     play(scene)
 
 
-def test_who_reaches_no_coordinator_of_its_zone_asks_those_of_the_cluster() -> None:
+def test_a_node_that_reaches_no_zone_coordinator_asks_those_of_the_cluster() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "b-1"])
         cluster.silent = {"a-1"}
@@ -343,7 +343,7 @@ def test_who_reaches_no_coordinator_of_its_zone_asks_those_of_the_cluster() -> N
 
 
 @pytest.mark.parametrize("barren", [{"a-1"}, set()], ids=["no bytes yet", "not here"])
-def test_a_leader_that_renews_its_lease_and_has_nothing_makes_way_for_one_other(barren: set[str]) -> None:
+def test_a_leader_that_renews_without_bytes_is_replaced_by_one_node(barren: set[str]) -> None:
     async def scene() -> None:
         cluster = await settled([f"a-{number}" for number in range(1, 31)])
         content = await cluster.herd("a-1").open(LARGE_REQUEST)
@@ -376,7 +376,7 @@ def test_a_leader_whose_first_bytes_are_late_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("first_byte_s", [1.0, 2.7, 2.9, STARVED_S + 0.5, 7.0, 9.5])
-def test_however_slow_a_registry_is_its_bytes_come_into_each_zone_once(first_byte_s: float) -> None:
+def test_a_blob_enters_each_zone_once_however_slow_the_registry_is(first_byte_s: float) -> None:
     async def scene() -> None:
         names = [f"{zone}-{number}" for zone in "abc" for number in range(6)]
         cluster = await settled(names)
@@ -390,7 +390,7 @@ def test_however_slow_a_registry_is_its_bytes_come_into_each_zone_once(first_byt
 
 
 @pytest.mark.parametrize("offset", [0, 1])
-def test_a_zone_whose_leader_has_no_way_to_a_source_has_another_leader_in_time(offset: int) -> None:
+def test_a_zone_leader_that_reaches_no_source_is_replaced_in_time(offset: int) -> None:
     async def scene() -> None:
         cluster = await settled([f"{zone}-{number}" for zone in "ab" for number in range(5)])
         request = LARGE_REQUEST.in_part(ByteRange.starting_at(offset)) if offset else LARGE_REQUEST
@@ -410,7 +410,7 @@ def test_a_zone_whose_leader_has_no_way_to_a_source_has_another_leader_in_time(o
 @pytest.mark.parametrize("crossing_s", [STARVED_S - 0.5, STARVED_S + 0.5, 2 * STARVED_S - 0.5])
 @pytest.mark.parametrize("nodes", [1, 2, 10])
 def test_a_leader_that_was_replaced_while_its_source_was_opened_leads_again(nodes: int, crossing_s: float) -> None:
-    """What is verified before it is given may take long to come into a zone."""
+    """A blob that is verified before it is served may take long to enter a zone."""
 
     async def scene() -> None:
         cluster = await settled(["a-0", *(f"b-{number}" for number in range(nodes))])
@@ -427,7 +427,7 @@ def test_a_leader_that_was_replaced_while_its_source_was_opened_leads_again(node
 
 
 @pytest.mark.parametrize("end", ["the client leaves", "time is over"])
-def test_a_source_that_was_opened_when_all_ended_is_closed(end: str) -> None:
+def test_an_open_source_is_closed_when_the_client_leaves_or_the_time_runs_out(end: str) -> None:
     async def scene() -> None:
         cluster = await settled(["a-0", "b-0", "b-1"])
         cluster.holding = cluster.giving = {"a-0"}
@@ -448,7 +448,7 @@ def test_a_source_that_was_opened_when_all_ended_is_closed(end: str) -> None:
     play(scene)
 
 
-def test_who_takes_over_a_zone_is_told_of_elsewhere_as_one_that_has_waited_as_long_as_the_zone() -> None:
+def test_a_new_zone_leader_reports_the_time_that_its_zone_has_waited() -> None:
     async def scene() -> None:
         cluster = await settled(["a-0", "b-0", "b-1"])
         cluster.holding = cluster.full = {"a-0"}
@@ -461,7 +461,7 @@ def test_who_takes_over_a_zone_is_told_of_elsewhere_as_one_that_has_waited_as_lo
     play(scene)
 
 
-def test_a_leader_that_was_to_be_replaced_by_one_that_left_goes_on() -> None:
+def test_a_leader_continues_if_its_successor_has_left() -> None:
     async def scene() -> None:
         cluster = await settled(["a-0", "b-0", "b-1"])
         cluster.holding = cluster.full = {"a-0"}
@@ -472,14 +472,14 @@ def test_a_leader_that_was_to_be_replaced_by_one_that_left_goes_on() -> None:
         following.cancel()
         await asyncio.sleep(0.5)
         cluster.full, cluster.giving = set(), {"a-0"}
-        async with asyncio.timeout(1.0 + 1.0):  # a second of it is the object's
+        async with asyncio.timeout(1.0 + 1.0):  # the object itself takes one second of that
             assert (await leading).holder == "a-0"
 
     play(scene)
 
 
-def test_a_zone_whose_leader_went_past_what_the_others_want_gets_it_once_more_and_not_for_each() -> None:
-    """Who is late finds a hole where the leader's window was."""
+def test_a_zone_whose_leader_dropped_the_needed_bytes_fetches_only_one_more_copy() -> None:
+    """A late node finds a hole where the leader's window was."""
 
     async def scene() -> None:
         cluster = await settled(["a-0", *(f"b-{number}" for number in range(10))])
@@ -497,7 +497,7 @@ def test_a_zone_whose_leader_went_past_what_the_others_want_gets_it_once_more_an
     play(scene)
 
 
-def test_the_time_in_which_a_registry_is_left_alone_starves_nobody() -> None:
+def test_the_time_of_a_rate_limit_does_not_count_as_starvation() -> None:
     async def scene() -> None:
         names = [f"{zone}-{number}" for zone in "abc" for number in range(4)]
         cluster = await settled(names, [OverQuotaError("slow down", STARVED_S + 2)])
@@ -525,7 +525,7 @@ def test_what_is_private_is_neither_handed_to_a_coordinator_nor_taken_from_one()
 
 @pytest.mark.parametrize("serves", [True, False], ids=["it serves", "it is full"])
 def test_a_node_leaves_the_registry_for_a_peer_that_has_finished_meanwhile(serves: bool) -> None:
-    """The node came too late to follow that peer. A try that fails loses nothing."""
+    """The node came too late to follow that peer. A failed attempt to switch loses nothing."""
 
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2"])

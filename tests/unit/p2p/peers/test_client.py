@@ -1,4 +1,4 @@
-"""The client that asks peers: when a connection is used again, and everything that a peer can get wrong."""
+"""The HTTP client for peers: when it reuses a connection, and how it handles invalid responses."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def test_received_bytes_include_closed_connections_once() -> None:
     assert http.received_bytes() == 2 * len(GOOD)
 
 
-async def test_a_request_is_a_line_the_host_and_the_headers_given() -> None:
+async def test_a_request_has_only_the_request_line_the_host_and_the_callers_headers() -> None:
     async with peer(GOOD) as server, client() as http:
         await (await http.ask(server.url, "GET", "/v2/x?ns=y", {"Range": "bytes=0-"})).aclose()
         host = server.url.removeprefix("http://")
@@ -94,7 +94,7 @@ async def test_a_request_is_a_line_the_host_and_the_headers_given() -> None:
 
 
 @pytest.mark.parametrize("parts", [[GOOD], [GOOD[:10], GOOD[10:50], GOOD[50:]], [GOOD[:42], GOOD[42:]]])
-async def test_an_answer_is_read_however_it_is_cut(parts: list[bytes]) -> None:
+async def test_a_response_is_parsed_however_it_is_split(parts: list[bytes]) -> None:
     async with peer(*parts, pause_s=0.01) as server, client() as http:
         answer = await get(http, server)
         assert (answer.status, answer.length, answer.headers["content-length"]) == (200, 100, "100")
@@ -117,14 +117,14 @@ async def test_a_head_has_no_body_and_its_connection_is_used_again() -> None:
         assert server.connections == 1
 
 
-async def test_a_connection_in_use_is_nobody_elses() -> None:
+async def test_a_connection_in_use_is_not_shared() -> None:
     async with peer(GOOD) as server, client() as http:
         first, second = await get(http, server), await get(http, server)
         assert await read(second) == await read(first) == BODY
         assert server.connections == 2
 
 
-async def test_an_answer_left_half_way_closes_its_connection() -> None:
+async def test_a_response_that_is_closed_early_closes_its_connection() -> None:
     async with peer(GOOD[:-50], GOOD[-50:], pause_s=0.05) as server, client() as http:
         answer = await get(http, server)
         async with aclosing(answer.pieces()) as pieces:
@@ -141,7 +141,7 @@ async def test_an_answer_left_half_way_closes_its_connection() -> None:
         b"HTTP/1.0 200 OK\r\nContent-Length: 100\r\n\r\n",
     ],
 )
-async def test_a_peer_that_wants_no_second_request_gets_none(head: bytes) -> None:
+async def test_a_connection_is_not_reused_if_the_peer_forbids_it(head: bytes) -> None:
     async with peer(head + BODY) as server, client() as http:
         for _ in range(2):
             assert await read(await get(http, server)) == BODY
@@ -157,17 +157,18 @@ async def test_a_connection_that_the_peer_closed_meanwhile_is_replaced() -> None
         assert server.connections == 2
 
 
-async def test_a_request_that_meets_a_closing_connection_goes_out_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_request_on_a_closing_connection_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with peer(GOOD) as server, client() as http:
         await read(await get(http, server))
         server.writers[0].transport.abort()
         await asyncio.sleep(0.05)
-        monkeypatch.setattr(Connection, "is_quiet", lambda _: True)  # it closes right after the look
+        # the peer closes the connection right after the client has checked it
+        monkeypatch.setattr(Connection, "is_quiet", lambda _: True)
         assert await read(await get(http, server)) == BODY
         assert server.connections == 2
 
 
-async def test_a_connection_is_not_kept_for_longer_than_the_peer_would(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_connection_is_closed_before_the_peer_would_close_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_client, "IDLE_S", 0.05)
     async with peer(GOOD) as server, client() as http:
         await read(await get(http, server))
@@ -177,7 +178,7 @@ async def test_a_connection_is_not_kept_for_longer_than_the_peer_would(monkeypat
         assert server.connections == 2
 
 
-async def test_only_so_many_connections_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_idle_connections_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_client, "IDLE_MAX", 3)
     async with peer(GOOD) as server, client() as http:
         for answer in [await get(http, server) for _ in range(5)]:
@@ -185,7 +186,7 @@ async def test_only_so_many_connections_wait(monkeypatch: pytest.MonkeyPatch) ->
         assert len(http._pool) == 3
 
 
-async def test_an_answer_that_ends_after_the_client_closed_keeps_nothing() -> None:
+async def test_a_response_that_ends_after_the_client_closed_keeps_no_connection() -> None:
     async with peer(GOOD) as server:
         async with client() as http:
             answer = await get(http, server)
@@ -209,20 +210,20 @@ BAD = {
 
 
 @pytest.mark.parametrize("answer", BAD.values(), ids=BAD.keys())
-async def test_a_bad_answer_is_of_no_use(answer: bytes) -> None:
+async def test_an_invalid_response_is_rejected(answer: bytes) -> None:
     async with peer(answer) as server, client(first_bytes_s=0.3) as http:
         with pytest.raises(UnavailableError):
             await get(http, server)
         assert not http._pool
 
 
-async def test_a_peer_that_is_silent_in_the_middle_of_a_body_has_broken_off() -> None:
+async def test_a_body_fails_when_the_peer_stops_sending() -> None:
     async with peer(GOOD[:-1]) as server, client(body_silence_s=0.2) as http:
         with pytest.raises(UnavailableError, match="silent"):
             await read(await get(http, server))
 
 
-async def test_a_peer_that_cannot_be_reached_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connecting_to_an_unreachable_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with client(connect_s=0.1) as http:
         with pytest.raises(UnavailableError, match="refused"):
             await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {}, connect_s=30)
@@ -236,7 +237,7 @@ async def test_a_peer_that_cannot_be_reached_is_given_up_in_time(monkeypatch: py
 
 
 @pytest.mark.parametrize("url", ["http://name:80", "http://10.0.0.1:99999", "http://[::1", "", "http://"])
-async def test_what_is_no_address_and_port_is_not_asked(url: str) -> None:
+async def test_a_url_without_a_valid_address_and_port_is_rejected(url: str) -> None:
     async with client() as http:
         with pytest.raises(UnavailableError, match="reached"):
             await http.ask(url, "GET", "/", {})

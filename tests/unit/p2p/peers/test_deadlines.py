@@ -13,7 +13,7 @@ from tests.simulated_time import run
 
 
 def starve(turn_s=0.3):
-    """From now on each turn of the simulated loop takes so long, as with a twentieth of a core."""
+    """Make each iteration of the simulated loop slow from now on, as on a twentieth of a core."""
     loop = asyncio.get_running_loop()
 
     def turn():

@@ -1,4 +1,4 @@
-"""A download that brings too little is ended. One whose reader is slow, or that has no other source, is not."""
+"""A download that is too slow is ended, unless its reader is the cause or it has no other source."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SIZE = 10**11
 
 @asynccontextmanager
 async def download(chunk_bytes, pause_s, ask=None, *, start=0, size=SIZE, timing=QUICK):
-    """A blob from a peer that is still fetching it, and sends so many bytes again and again."""
+    """Open a blob at a peer that is still fetching it, and that sends `chunk_bytes` after each pause."""
 
     async def send(_heard, writer):
         head = f"Content-Length: {size - start}\r\nContent-Range: bytes {start}-{size - 1}/{size}"
@@ -73,7 +73,7 @@ async def read_for(content, seconds, pause_s=0.0, *, replaceable=True):
 
 
 def saying(*answers):
-    """An uploader that gives these answers again and again, and the positions and rates that it heard."""
+    """Return an uploader that repeats these answers, and the list of positions and rates that it receives."""
     heard, answers = [], itertools.cycle(answers)
 
     async def ask(_name, position, rate, _pace):
@@ -112,7 +112,7 @@ async def test_a_download_goes_on(chunk_bytes, answers, options):
         assert await read_for(content, 1.2, **options) is None
 
 
-async def test_the_uploader_hears_the_rate_and_the_position_and_is_only_slow():
+async def test_the_uploader_receives_the_rate_and_the_position_and_is_not_hopeless():
     ask, heard = saying(False, True, True)
     async with download(100_000, 0.02, ask, start=10**9) as (content, health):
         assert not (await read_for(content, 5)).hopeless
@@ -155,7 +155,7 @@ async def test_a_closed_download_is_no_longer_watched():
 
 
 @pytest.mark.parametrize(("answer", "slow"), [(True, {"bob"}), (None, set())])
-async def test_the_resume_loop_leaves_a_slow_peer_and_tells_the_next_source(answer, slow):
+async def test_the_resume_loop_leaves_a_slow_peer_and_names_it_to_the_next_source(answer, slow):
     registry, request = FakeRegistry(), replace(BLOB, trace=RequestTrace())
     async with download(1000, 0.02, saying(answer)[0], size=len(DATA)) as (content, _):
         assert await read_all(resuming(registry, request, content).body, len(DATA)) == DATA

@@ -57,7 +57,7 @@ def test_a_peer_stays_down_only_after_a_later_probe_has_failed():
     assert (health.stays_down("ann"), health.down_s("ann", 4.0), health.down()) == (True, 3.0, {"ann": "refused"})
 
 
-def test_several_peers_that_go_down_in_a_row_cast_doubt_on_all_until_one_answers():
+def test_all_peers_need_a_probe_after_several_went_down_in_a_row():
     health = Health(TIMING)
     for number in range(FAILURES_IN_A_ROW):
         assert not health.distrusts_all

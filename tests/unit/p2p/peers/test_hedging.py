@@ -1,4 +1,4 @@
-"""A second is asked when the first is slow, and nothing of the loser stays behind."""
+"""A second peer is asked when the first is slow, and the losing request is cleaned up."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 from mirror.p2p.peers.hedging import HEDGE_S_MAX, HEDGE_S_MIN, OBSERVED, Patience, Race
 
 
-def test_patience_is_what_nine_of_ten_answers_took() -> None:
+def test_the_hedge_delay_is_the_90th_percentile() -> None:
     patience = Patience()
     for number in range(10):
         patience.note(0.1 + number / 100)
     assert patience.wait_s == pytest.approx(0.19)
 
 
-def test_patience_has_bounds_and_forgets() -> None:
+def test_the_hedge_delay_has_bounds_and_forgets_old_responses() -> None:
     patience = Patience()
     assert patience.wait_s == HEDGE_S_MAX
     for _ in range(OBSERVED):
@@ -30,7 +30,7 @@ def test_patience_has_bounds_and_forgets() -> None:
 
 @dataclass
 class Answers:
-    """Each answers with its name after so many seconds."""
+    """Peers that answer with their names after the given delays."""
 
     after_s: dict[str, float]
     let_go: list[str] = field(default_factory=list)
@@ -53,7 +53,7 @@ class Answers:
         self.let_go.append(name)
 
 
-async def test_one_that_answers_in_time_is_not_hedged() -> None:
+async def test_a_request_that_is_answered_in_time_is_not_hedged() -> None:
     async with Answers({"a": 0.0}).race() as race:
         race.start("a")
         answered = await race.next(may_hedge=True)
@@ -74,7 +74,7 @@ async def test_the_slower_of_two_is_cancelled() -> None:
     assert answers.cancelled == ["a"]
 
 
-async def test_an_answer_that_is_not_needed_is_let_go() -> None:
+async def test_an_unused_response_is_released() -> None:
     answers = Answers({"a": 0.0, "b": 0.0})
     async with answers.race() as race:
         race.start("a")
@@ -84,7 +84,7 @@ async def test_an_answer_that_is_not_needed_is_let_go() -> None:
     assert answers.let_go == ["b"]
 
 
-async def test_whoever_gives_the_race_up_leaves_nobody_running() -> None:
+async def test_a_cancelled_race_leaves_no_request_running() -> None:
     answers = Answers({"a": 30.0, "b": 30.0})
 
     async def run() -> None:
@@ -98,7 +98,7 @@ async def test_whoever_gives_the_race_up_leaves_nobody_running() -> None:
     assert sorted(answers.cancelled) == ["a", "b"]
 
 
-async def test_the_winner_is_let_go_when_the_caller_is_cancelled_while_the_loser_ends() -> None:
+async def test_the_winner_is_released_when_the_caller_is_cancelled_while_the_loser_ends() -> None:
     answers = Answers({"a": 0.0, "b": 30.0})
 
     async def run() -> str:

@@ -28,7 +28,7 @@ GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
 
 @asynccontextmanager
 async def closed(url: str) -> AsyncGenerator[Peers]:
-    """Peers of which the only one was found to be out of reach."""
+    """Yield `Peers` whose only holder was found to be unreachable."""
     holder = Holder(Target("peer", "1.1"), f"http://127.0.0.1:{free_port()}", "")
     index = Listed([holder])
     ranking = PeerRanking(
@@ -43,7 +43,7 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
         yield peers
 
 
-async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> None:
+async def test_a_recovered_peer_serves_a_blob_when_the_registry_fails() -> None:
     async with scripted(GOOD) as server, closed(server.url) as peers:
         peers.paths._paths["peer"].probed_at -= 600  # the next probe is due, and has not started
         content = await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(REQUEST)
@@ -51,7 +51,7 @@ async def test_a_peer_that_works_again_gives_what_the_registry_does_not() -> Non
 
 
 @pytest.mark.parametrize("failure", [OverQuotaError("enough", 7.0), NotFoundError("no such blob")])
-async def test_what_the_registry_says_counts_when_no_peer_can_be_reached(failure: SourceError) -> None:
+async def test_the_registrys_error_is_raised_when_no_peer_can_be_reached(failure: SourceError) -> None:
     async with closed(f"http://127.0.0.1:{free_port()}") as peers:
         with pytest.raises(type(failure)) as raised:
             await LastResort(FakeRegistry(failure=failure), peers).resolve(REQUEST)

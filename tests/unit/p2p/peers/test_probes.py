@@ -1,4 +1,4 @@
-"""What one request learns about the path to a peer, none has to learn again."""
+"""All requests share the result of a probe, so a dead end costs time only once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROUND_TRIP_S = 0.01
 
 @dataclass(eq=False)
 class Body:
-    """What comes of an answer, at a `rate`, until it is cut."""
+    """A response that arrives at `rate` until it is cut."""
 
     rate: float
     size: int
@@ -41,7 +41,7 @@ class Body:
 
 
 class Wires:
-    """Peers of which some are `silent`, and give `rates` bytes a second; `samples` and `requests` are counted."""
+    """Fake peers that are `silent` or send `rates` bytes a second. `samples` and `requests` are counted."""
 
     def __init__(self, *silent: str) -> None:
         self.silent = set(silent)
@@ -60,7 +60,7 @@ class Wires:
         await asyncio.sleep(3600 if name in self.silent else ROUND_TRIP_S + size / self.rates[name])
 
     def give(self, name: str, size: int = 10_000_000) -> Body:
-        """An answer that comes from now on."""
+        """Start a response."""
         body = Body(self.rates[name], size, asyncio.get_running_loop().time())
         self.paths.carries(name, body)
         return body
@@ -89,7 +89,7 @@ def test_a_peer_that_does_not_answer_costs_time_once() -> None:
     run(scene())
 
 
-def test_all_requests_that_wait_for_a_peer_end_when_one_finds_out() -> None:
+def test_all_requests_that_wait_for_a_peer_end_when_its_probe_fails() -> None:
     async def scene() -> None:
         wires = Wires("dead")
         first = asyncio.create_task(wires.time_to_fail("dead"))
@@ -102,7 +102,7 @@ def test_all_requests_that_wait_for_a_peer_end_when_one_finds_out() -> None:
     run(scene())
 
 
-def test_a_peer_that_was_too_busy_for_one_check_is_asked_again_in_a_moment() -> None:
+def test_a_peer_that_was_too_busy_for_one_probe_is_soon_asked_again() -> None:
     async def scene() -> None:
         wires = Wires("busy")
         failing = asyncio.create_task(wires.time_to_fail("busy"))
@@ -116,7 +116,7 @@ def test_a_peer_that_was_too_busy_for_one_check_is_asked_again_in_a_moment() -> 
 
 
 @pytest.mark.parametrize(("round_trip_s", "stays_open"), [(0.15, True), (0.001, False)], ids=["full link", "it hangs"])
-def test_a_check_has_as_much_patience_as_round_trips_are_slow(round_trip_s: float, stays_open: bool) -> None:
+def test_a_probe_gets_more_time_when_round_trips_are_slow(round_trip_s: float, stays_open: bool) -> None:
     async def fetch_sample(name: str, _size: int, _connect_s: float) -> None:
         await asyncio.sleep(round_trip_s)
         paths.connected(name, round_trip_s)
@@ -143,7 +143,7 @@ def test_a_peer_that_is_slow_with_one_answer_is_waited_for() -> None:
     run(scene())
 
 
-def test_late_is_what_takes_much_longer_than_other_answers() -> None:
+def test_a_response_is_late_when_it_takes_much_longer_than_recent_ones() -> None:
     async def scene() -> None:
         paths = Wires().paths
         assert paths.late_s == TIMING.late_s_min
@@ -175,7 +175,7 @@ def test_a_path_opens_again_by_itself() -> None:
     run(scene())
 
 
-def test_one_failed_check_does_not_make_a_peer_dead() -> None:
+def test_one_failed_probe_does_not_make_a_peer_dead() -> None:
     async def scene() -> None:
         wires = Wires("busy")
         await wires.time_to_fail("busy")
@@ -208,7 +208,7 @@ def test_a_peer_that_fails_again_after_a_request_reopened_its_path_is_probed_at_
         wires.paths.look(["peer"], Probe.COMPARE)
         await asyncio.sleep(3 * TIMING.reprobe_s_max)
         probes = wires.samples["peer"]
-        while wires.samples["peer"] == probes:  # until the next of the probes that are far apart by now
+        while wires.samples["peer"] == probes:  # wait for the next probe; the pauses between them are long by now
             await asyncio.sleep(0.1)
         await asyncio.sleep(TIMING.probe_s_max + 1)
         assert wires.paths.closed()
@@ -250,7 +250,7 @@ def test_a_probe_without_a_free_descriptor_changes_no_verdict_and_raises_nothing
     run(scene())
 
 
-def test_paths_to_others_that_have_the_same_are_checked_together() -> None:
+def test_other_holders_of_the_blob_are_probed_at_the_same_time() -> None:
     async def scene() -> None:
         wires = Wires("a", "b", "c")
         with pytest.raises(UnavailableError):
@@ -263,7 +263,7 @@ def test_paths_to_others_that_have_the_same_are_checked_together() -> None:
     run(scene())
 
 
-def test_after_several_dead_ends_a_path_is_checked_before_it_is_used() -> None:
+def test_after_several_dead_ends_a_path_is_probed_before_it_is_used() -> None:
     async def scene() -> None:
         dead = [f"dead{number}" for number in range(FAILURES_IN_A_ROW)]
         wires = Wires(*dead, "next")
@@ -294,7 +294,7 @@ def test_a_late_answer_to_a_small_question_costs_little_on_a_full_link() -> None
     run(scene())
 
 
-def test_a_path_that_carries_next_to_nothing_is_closed_for_all_until_it_does_better() -> None:
+def test_a_path_that_only_trickles_is_closed_until_it_recovers() -> None:
     async def scene() -> None:
         wires = Wires()
         wires.rates.update(slow=20e3, other=10e6)
@@ -333,7 +333,7 @@ def test_a_path_that_is_no_slower_than_others_stays_open(rates: dict[str, float]
     run(scene())
 
 
-def test_an_answer_that_stands_still_breaks_off_when_its_path_does_not_work() -> None:
+def test_a_stalled_response_is_cut_when_its_probe_fails() -> None:
     async def scene() -> None:
         wires = Wires()
         waiting, cut_off = (wires.give(name, 10**9) for name in ("waits", "gone"))
@@ -374,7 +374,7 @@ def test_a_slow_path_is_better_than_no_source(silent_before: bool) -> None:
     run(scene())
 
 
-def test_names_that_are_used_no_more_are_forgotten() -> None:
+def test_unused_peer_names_are_forgotten() -> None:
     async def scene() -> None:
         wires = Wires()
         for number in range(100):

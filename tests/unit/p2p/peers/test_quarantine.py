@@ -1,4 +1,4 @@
-"""Who is to blame for wrong bytes, and for how long."""
+"""Which source is blamed for wrong bytes, and for how long."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ANN, BOB = (Holder(Target(name, "1.1"), f"http://{name}", "") for name in ("ann"
 
 
 class Scene(Quarantine):
-    """With a clock and a runtime that the test sets, and what was counted."""
+    """A quarantine whose clock and runtime the test controls, and its counters."""
 
     def __init__(self) -> None:
         super().__init__(lambda: self.now, lambda: self.answering_since, self)
@@ -57,19 +57,19 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_nobody_is_suspect_without_a_reason(scene: Scene) -> None:
+def test_no_holder_is_suspect_without_a_reason(scene: Scene) -> None:
     assert not scene.doubted(ONE, from_start=True)
     assert scene.names(ONE) == ["ann", "bob"]
 
 
-def test_a_delivery_that_was_committed_is_above_suspicion(scene: Scene) -> None:
+def test_a_committed_delivery_makes_no_source_suspect(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     scene.heard(ContentAdded(ONE))
     assert not scene.retry(ONE)
     assert scene.counted == []
 
 
-def test_a_delivery_that_was_not_committed_makes_its_giver_suspect_for_that_digest(scene: Scene) -> None:
+def test_an_uncommitted_delivery_makes_its_origin_suspect_for_that_digest(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert not scene.doubted(ONE, from_start=True), "the runtime is given the time to commit"
     assert scene.retry(ONE)
@@ -79,25 +79,25 @@ def test_a_delivery_that_was_not_committed_makes_its_giver_suspect_for_that_dige
 
 
 @pytest.mark.parametrize("answering_since", [None, 1000.1])
-def test_a_runtime_that_was_away_says_nothing_of_the_giver(scene: Scene, answering_since: float | None) -> None:
+def test_a_runtime_that_was_down_makes_no_source_suspect(scene: Scene, answering_since: float | None) -> None:
     scene.deliver(ONE, "ann")
     scene.answering_since = answering_since
     assert not scene.retry(ONE)
 
 
-def test_a_delivery_that_broke_off_says_nothing_of_the_giver(scene: Scene) -> None:
+def test_a_delivery_that_broke_off_makes_no_source_suspect(scene: Scene) -> None:
     scene.gave(ONE, (["ann"], []), to_end=False, verified=False)
     assert not scene.retry(ONE)
 
 
-def test_all_who_gave_a_part_of_it_are_suspect(scene: Scene) -> None:
+def test_all_origins_of_an_uncommitted_delivery_are_suspect(scene: Scene) -> None:
     scene.gave(ONE, (["ann"], []), to_end=False, verified=False)
     scene.gave(ONE, (["bob"], []), to_end=True, verified=False)
     assert scene.retry(ONE)
     assert scene.names(ONE) == []
 
 
-def test_a_part_that_is_given_after_the_end_adds_its_giver_and_takes_nothing_back(scene: Scene) -> None:
+def test_a_range_that_is_served_after_the_end_adds_its_origin_to_the_delivery(scene: Scene) -> None:
     scene.gave(ONE, (["ann"], []), to_end=True, verified=False)
     scene.now += COMMIT_S + 1
     scene.gave(ONE, (["bob"], []), to_end=False, verified=False)
@@ -106,7 +106,7 @@ def test_a_part_that_is_given_after_the_end_adds_its_giver_and_takes_nothing_bac
     assert scene.names(ONE) == []
 
 
-def test_a_delivery_that_begins_anew_has_other_givers(scene: Scene) -> None:
+def test_a_new_delivery_does_not_inherit_the_origins_of_the_last(scene: Scene) -> None:
     scene.gave(ONE, (["ann"], []), to_end=False, verified=False)
     assert not scene.retry(ONE)
     scene.deliver(ONE, "bob")
@@ -123,7 +123,7 @@ def test_a_retry_that_is_right_and_committed_is_no_evidence_against_the_suspect(
     assert scene.counted == ["suspected"]
 
 
-def test_a_commit_that_is_told_before_the_end_of_the_delivery_counts_as_well(scene: Scene) -> None:
+def test_a_commit_that_is_reported_before_the_delivery_ends_still_applies(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
     scene.heard(ContentAdded(ONE))
@@ -162,7 +162,7 @@ def test_a_blamed_suspect_is_no_last_resort_and_is_counted_once(scene: Scene) ->
     assert scene.counted == ["suspected", "blamed"]
 
 
-def test_a_retry_that_comes_from_the_registry_past_the_agent_blames_nobody(scene: Scene) -> None:
+def test_a_retry_that_bypasses_the_agent_blames_no_source(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
     scene.heard(ContentAdded(ONE))
@@ -171,7 +171,7 @@ def test_a_retry_that_comes_from_the_registry_past_the_agent_blames_nobody(scene
     assert "blamed" not in scene.counted
 
 
-def test_a_runtime_that_does_not_commit_right_bytes_either_blames_nobody(scene: Scene) -> None:
+def test_a_runtime_that_also_rejects_correct_bytes_blames_no_source(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
     scene.deliver(ONE, "bob", verified=True)
@@ -180,7 +180,7 @@ def test_a_runtime_that_does_not_commit_right_bytes_either_blames_nobody(scene: 
     assert scene.counted == ["suspected"]
 
 
-def test_of_several_givers_one_is_to_blame_but_nobody_knows_which(scene: Scene) -> None:
+def test_no_origin_is_blamed_if_wrong_bytes_had_several(scene: Scene) -> None:
     scene.blame(ONE, ["ann", "bob"])
     assert scene.counted == []
     assert scene.names(ONE) == []
@@ -196,7 +196,7 @@ def test_hashed_bytes_that_are_wrong_are_blamed_at_once_with_member_and_digest(
     assert str(ONE) in caplog.text
 
 
-def test_one_who_gives_several_wrong_objects_is_asked_for_nothing_for_a_while(scene: Scene) -> None:
+def test_a_holder_with_several_wrong_objects_is_not_asked_for_any_for_a_while(scene: Scene) -> None:
     for number in range(DIGESTS_MAX):
         assert scene.names(TWO) == ["ann", "bob"]
         scene.blame(Digest.of(b"%d wrong" % number), ["ann"])
@@ -205,7 +205,7 @@ def test_one_who_gives_several_wrong_objects_is_asked_for_nothing_for_a_while(sc
     assert scene.names(TWO) == ["ann", "bob"]
 
 
-def test_relays_are_to_be_asked_once_who_gave_it(scene: Scene) -> None:
+def test_relays_are_asked_for_the_origins_once(scene: Scene) -> None:
     scene.deliver(ONE, "ann", relays=["rae", "roy"])
     assert scene.to_ask(ONE) == set(), "nothing is wrong with it"
     assert scene.retry(ONE)
@@ -213,7 +213,7 @@ def test_relays_are_to_be_asked_once_who_gave_it(scene: Scene) -> None:
     assert scene.to_ask(ONE) == set()
 
 
-def test_who_a_relay_went_on_from_is_suspect_as_well_and_then_nobody_is_to_blame(scene: Scene) -> None:
+def test_an_origin_that_a_relay_names_is_suspect_too_and_none_is_blamed(scene: Scene) -> None:
     scene.deliver(ONE, "ann", relays=["rae"])
     assert scene.retry(ONE)
     scene.told(ONE, ["ann", "bob"], all_said=True)
@@ -231,12 +231,12 @@ def test_hashed_bytes_that_are_wrong_and_came_through_a_relay_are_in_doubt(scene
     assert scene.counted == []
 
 
-def test_what_relays_say_of_an_object_that_is_settled_is_forgotten(scene: Scene) -> None:
+def test_origins_that_relays_name_for_a_settled_object_are_forgotten(scene: Scene) -> None:
     scene.told(ONE, ["ann"], all_said=True)
     assert scene.names(ONE) == ["ann", "bob"]
 
 
-def test_a_relay_says_who_gave_it_before_its_own_runtime_asks_again_and_after(scene: Scene) -> None:
+def test_a_relay_names_its_origins_before_and_after_its_own_runtime_retries(scene: Scene) -> None:
     assert scene.given(ONE) == Given()
     scene.deliver(ONE, "ann", relays=["rae"])
     given = Given(frozenset(["ann"]), frozenset(["rae"]))
@@ -254,7 +254,7 @@ def test_a_relay_says_who_gave_it_before_its_own_runtime_asks_again_and_after(sc
 
 
 @pytest.mark.parametrize("left", [False, True])
-def test_a_relay_names_who_gave_it_after_its_own_client_left_and_before_that_has_it(scene: Scene, left: bool) -> None:
+def test_a_relay_names_origins_that_were_added_after_its_own_client_left(scene: Scene, left: bool) -> None:
     givers, relays = ["ann"], list[str]()
     scene.gives(ONE, (givers, relays))
     if left:
@@ -264,7 +264,7 @@ def test_a_relay_names_who_gave_it_after_its_own_client_left_and_before_that_has
     assert scene.given(ONE) == Given(frozenset(["ann", "bob"]), frozenset(["rae"]))
 
 
-def test_of_many_answers_for_one_object_all_who_gave_are_known_and_few_lists_kept(scene: Scene) -> None:
+def test_many_responses_for_one_object_keep_all_origins_in_few_lists(scene: Scene) -> None:
     for number in range(10 * LISTS_MAX):
         scene.gives(ONE, (["ann", f"b{number % 7}"], []))
     assert scene.given(ONE).givers == {"ann", *(f"b{number}" for number in range(7))}
@@ -289,7 +289,7 @@ def test_retries_do_not_prolong_a_suspicion(scene: Scene) -> None:
     assert scene.names(ONE) == ["ann", "bob"]
 
 
-def test_suspicion_fades(scene: Scene) -> None:
+def test_a_suspicion_expires(scene: Scene) -> None:
     scene.deliver(ONE, "ann")
     assert scene.retry(ONE)
     scene.now += SUSPECT_S
@@ -297,12 +297,12 @@ def test_suspicion_fades(scene: Scene) -> None:
     assert scene.names(ONE) == ["ann", "bob"]
 
 
-def test_what_is_remembered_is_bounded(scene: Scene) -> None:
+def test_the_number_of_remembered_deliveries_is_limited(scene: Scene) -> None:
     for number in range(CASES_MAX + 10):
         scene.deliver(Digest.of(b"%d" % number), "ann")
     assert len(scene._cases) == CASES_MAX
 
 
-def test_an_index_leaves_out_those_in_doubt(scene: Scene) -> None:
+def test_the_trusted_index_omits_suspect_holders(scene: Scene) -> None:
     scene.blame(ONE, ["bob"])
     assert TrustedIndex(Listed([ANN, BOB]), scene).holders(ONE) == [ANN]

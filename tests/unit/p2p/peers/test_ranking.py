@@ -58,7 +58,7 @@ def test_a_holder_that_failed_is_asked_last_for_a_while_but_never_left_out(clock
     assert names(ranking, holder("far", "there"), failed) == ["failed", "far"]
 
 
-def test_one_that_gave_wrong_bytes_is_avoided_for_longer_whatever_comes_after(clock: Clock) -> None:
+def test_a_holder_that_sent_wrong_bytes_is_avoided_for_longer_despite_later_failures(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     ranking.fail(holder("bad"), CorruptError("wrong bytes"))
     ranking.fail(holder("bad"), UnavailableError("gone"))
@@ -77,7 +77,7 @@ def test_the_less_busy_of_two_at_random_spreads_transfers_evenly(clock: Clock) -
     assert max(given.values()) - min(given.values()) <= 4, given
 
 
-def test_a_transfer_that_ended_counts_no_more(clock: Clock) -> None:
+def test_an_ended_transfer_no_longer_counts_as_load(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     one, two = holder("one"), holder("two")
     for _ in range(5):
@@ -89,7 +89,7 @@ def test_a_transfer_that_ended_counts_no_more(clock: Clock) -> None:
     assert {names(ranking, one, two)[0] for _ in range(20)} == {"one"}
 
 
-def test_the_less_loaded_comes_first_by_what_peers_told_of_themselves(clock: Clock) -> None:
+def test_the_holder_that_reported_less_load_comes_first(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     one, two = holder("one"), holder("two")
     ranking.hear(one, Load(30, 64))
@@ -98,7 +98,7 @@ def test_the_less_loaded_comes_first_by_what_peers_told_of_themselves(clock: Clo
         assert names(ranking, two, one) == ["one", "two"]
 
 
-def test_ones_own_transfers_count_once_although_the_peer_tells_them_too(clock: Clock) -> None:
+def test_this_nodes_transfers_count_once_although_the_peer_reports_them_too(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     one, two = holder("one"), holder("two")
     for _ in range(3):
@@ -113,7 +113,7 @@ def test_ones_own_transfers_count_once_although_the_peer_tells_them_too(clock: C
         assert names(ranking, two, one) == ["two", "one"]
 
 
-def test_a_full_peer_comes_after_one_that_is_far_away_until_that_is_old_news(clock: Clock) -> None:
+def test_a_full_peer_ranks_after_one_in_another_zone_until_its_report_expires(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     full, far = holder("full"), holder("far", "there")
     ranking.hear(full, Load(8, 8))
@@ -122,7 +122,7 @@ def test_a_full_peer_comes_after_one_that_is_far_away_until_that_is_old_news(clo
     assert names(ranking, full, far) == ["full", "far"]
 
 
-def test_names_that_are_used_no_more_are_forgotten(clock: Clock) -> None:
+def test_unused_peer_names_are_forgotten(clock: Clock) -> None:
     ranking = PeerRanking("here", random.Random(1), clock)
     busy = holder("busy")
     ranking.begin(busy)

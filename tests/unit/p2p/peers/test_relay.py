@@ -1,4 +1,4 @@
-"""A blob on its way from a peer to the runtime: through this node's registry, without being read by it."""
+"""The agent relays a blob from a peer to the runtime without reading it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Mirror:
 
 @asynccontextmanager
 async def mirror_of(*urls: str, **timing: float) -> AsyncGenerator[Mirror]:
-    """A node's client face, with peers that are asked in the order given."""
+    """A node's client listener, whose peers are asked in the given order."""
     metrics = Metrics()
     ranking = PeerRanking("0", random.Random(1), asyncio.get_running_loop().time, Health(Timing(**timing)))
     index = Listed([Holder(Target(f"peer-{number}", "1"), url, str(number)) for number, url in enumerate(urls)])
@@ -65,7 +65,7 @@ async def mirror_of(*urls: str, **timing: float) -> AsyncGenerator[Mirror]:
 
 
 def answering_then(cut: int, *, reset: bool = False, silent: bool = False) -> Script:
-    """A peer that gives up to byte `cut` of the blob, then closes, resets or says no more."""
+    """A peer that sends the blob up to byte `cut`, and then closes, resets or stalls."""
 
     async def script(heard: Heard, writer: asyncio.StreamWriter) -> None:
         start = int(heard.headers.get("range", "bytes=0-")[6:].partition("-")[0])
@@ -82,7 +82,7 @@ def answering_then(cut: int, *, reset: bool = False, silent: bool = False) -> Sc
 
 @asynccontextmanager
 async def real_peer(tmp_path: Path) -> AsyncGenerator[str]:
-    """A node's peer face, with the blob in its store."""
+    """A node's peer listener, with the blob in its store."""
     directory = tmp_path / "blobs" / "sha256"
     directory.mkdir(parents=True)
     (directory / DIGEST.hex).write_bytes(DATA)
@@ -91,7 +91,7 @@ async def real_peer(tmp_path: Path) -> AsyncGenerator[str]:
 
 
 async def pull(mirror: Mirror) -> tuple[bytes, str]:
-    """The blob as a runtime gets it: in one answer. And who gave it, as the answer says."""
+    """Download the blob in one response, as a runtime does. Also return the source that the response names."""
     async with aiohttp.ClientSession() as session, session.get(mirror.url) as response:
         assert response.status == 200
         return await response.read(), response.headers["Skvaller-Holder"]
@@ -123,7 +123,7 @@ async def test_a_relayed_blob_is_not_read_by_the_relay(tmp_path: Path, monkeypat
 
 @pytest.mark.parametrize("cut", [SIZE // 10, SIZE // 2, SIZE - 1])
 @pytest.mark.parametrize("end", [{}, {"reset": True}, {"silent": True}], ids=["closes", "resets", "stalls"])
-async def test_a_peer_that_breaks_off_is_replaced_in_the_same_answer(
+async def test_a_peer_that_breaks_off_is_replaced_within_the_same_response(
     tmp_path: Path, cut: int, end: dict[str, bool]
 ) -> None:
     async with scripted(answering_then(cut, **end)) as bad, real_peer(tmp_path) as good:
@@ -135,7 +135,7 @@ async def test_a_peer_that_breaks_off_is_replaced_in_the_same_answer(
     assert mirror.metrics.misses.labels("peer", "unavailable")._value.get() == 1
 
 
-async def test_relays_that_are_given_up_leave_no_task_behind(tmp_path: Path) -> None:
+async def test_abandoned_relays_leave_no_task_behind(tmp_path: Path) -> None:
     async def give_up(url: str, number: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", int(url.split("/")[2].rpartition(":")[2]))
         writer.write(f"GET {PATH} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
@@ -153,7 +153,7 @@ async def test_relays_that_are_given_up_leave_no_task_behind(tmp_path: Path) -> 
                 await asyncio.sleep(0.02)
 
 
-async def test_when_nothing_is_left_the_answer_ends_early_with_fin() -> None:
+async def test_the_response_ends_with_fin_when_no_source_is_left() -> None:
     async with scripted(answering_then(SIZE // 2)) as bad, mirror_of(bad.url) as mirror:
         reader, writer = await asyncio.open_connection("127.0.0.1", int(mirror.url.split("/")[2].rpartition(":")[2]))
         writer.write(f"GET {PATH} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())

@@ -32,7 +32,7 @@ async def peer_at(url: str, **timing: float) -> AsyncGenerator[Peers]:
     ("query", "length"),
     [("", SAMPLE_BYTES), ("?bytes=3", 3), ("?bytes=9999999", SAMPLE_BYTES_MAX), ("?bytes=-1", SAMPLE_BYTES)],
 )
-async def test_a_node_gives_samples_up_to_a_limit(query: str, length: int) -> None:
+async def test_a_node_serves_samples_up_to_a_limit(query: str, length: int) -> None:
     async with serving(Starlette(routes=[sample_route()])) as url:
         client = PeerClient()
         answer = await client.ask(url, "GET", PATH + query, {})
@@ -41,12 +41,12 @@ async def test_a_node_gives_samples_up_to_a_limit(query: str, length: int) -> No
         await client.aclose()
 
 
-async def test_a_node_that_knows_no_samples_can_be_reached_all_the_same() -> None:
+async def test_a_node_that_serves_no_samples_counts_as_reachable() -> None:
     async with scripted(answering("404 Not Found", ["Content-Length: 2"], b"{}")) as old, peer_at(old.url) as peers:
         await peers._fetch_sample("peer", SAMPLE_BYTES, 1.0)
 
 
-async def test_an_answer_whose_body_does_not_come_tells_of_lost_packets() -> None:
+async def test_a_response_without_its_body_is_reported_as_lost_packets() -> None:
     async def head_only(_: Heard, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 16384\r\n\r\n")
         await asyncio.sleep(30)

@@ -42,7 +42,7 @@ def holder(url: str, name: str, zone: str) -> Holder:
 
 @asynccontextmanager
 async def peers_at(*urls: str, timing: Timing = TIMING) -> AsyncGenerator[Peers]:
-    """Peers that are asked in the order given: each is in a zone of its own behind the first, by standing."""
+    """Peers that are asked in the given order."""
     ranking = PeerRanking("zone", random.Random(1), asyncio.get_running_loop().time, Health(timing))
     holders = [holder(url, f"peer-{number}", "zone" if not number else "elsewhere") for number, url in enumerate(urls)]
     async with Peers(Listed(holders), MAC, ranking, "me") as peers:
@@ -60,7 +60,7 @@ async def test_a_peer_is_asked_with_a_mac_and_without_the_clients_credentials() 
     assert "authorization" not in heard.headers
 
 
-async def test_the_range_is_under_the_mac() -> None:
+async def test_the_mac_covers_the_range() -> None:
     async with scripted(answering("416 Range", ["Content-Range: bytes */100", "Content-Length: 0"])) as server:
         async with peers_at(server.url) as peers:
             content = await peers.open(BLOB.in_part(ByteRange.starting_at(100)))
@@ -109,7 +109,7 @@ async def test_a_peer_that_failed_is_not_asked_first_again() -> None:
         assert len(good.heard) == 3
 
 
-async def test_a_peer_that_broke_off_in_the_same_answer_is_left_out() -> None:
+async def test_a_peer_that_broke_off_is_not_asked_again_for_the_same_response() -> None:
     async with scripted(GOOD) as server, peers_at(server.url) as peers:
         with pytest.raises(NotFoundError):
             await peers.open(BLOB.without(["peer-0"]))
@@ -136,7 +136,9 @@ async def test_a_second_peer_is_asked_when_the_first_is_slow_to_answer(herd: boo
         (["Skvaller-Lineage: rae,ann", "Skvaller-Givers: upstream,ann"], ["upstream", "ann"], ["peer-0", "rae"]),
     ],
 )
-async def test_who_only_passes_bytes_on_is_a_relay(headers: list[str], givers: list[str], relays: list[str]) -> None:
+async def test_a_peer_that_only_forwards_bytes_is_a_relay(
+    headers: list[str], givers: list[str], relays: list[str]
+) -> None:
     script = answering("200 OK", [f"Content-Length: {len(DATA)}", *headers], DATA)
     async with scripted(script) as server, peers_at(server.url) as peers:
         content = await peers.open(BLOB)
@@ -148,9 +150,9 @@ def test_names_that_are_not_utf8_can_be_sent_on() -> None:
     assert write_names(read_names("ann,\udc80,%80,%C3%A4", 4)) == "ann,%3F,%EF%BF%BD,%C3%A4"
 
 
-async def test_a_relay_that_goes_on_from_the_registry_is_a_relay_still() -> None:
+async def test_a_relay_that_continues_from_the_registry_stays_a_relay() -> None:
     class Relay:
-        """What is in flight at a node that began with ann and goes on from the registry."""
+        """The transfer of a node that began with ann and continues from the registry."""
 
         async def resolve(self, request: Request) -> Descriptor:
             raise AssertionError("members ask each other by GET")
@@ -170,20 +172,20 @@ async def test_a_dead_peer_costs_one_refused_connection() -> None:
         assert (await peers.open(BLOB)).holder == "peer-1"
 
 
-async def test_only_so_many_holders_are_asked() -> None:
+async def test_the_number_of_holders_that_are_asked_is_limited() -> None:
     async with scripted(BUSY) as bad, peers_at(*[bad.url] * (TRIES_MAX + 3)) as peers:
         with pytest.raises(UnavailableError, match="peer-"):
             await peers.open(BLOB)
         assert len(bad.heard) == TRIES_MAX
 
 
-async def test_what_no_member_holds_is_not_found_without_asking() -> None:
+async def test_an_object_without_holders_is_not_found_without_a_request() -> None:
     async with peers_at() as peers:
         with pytest.raises(NotFoundError):
             await peers.open(BLOB)
 
 
-async def test_a_head_is_answered_by_the_first_that_can() -> None:
+async def test_a_head_request_is_answered_by_the_first_working_holder() -> None:
     async with scripted(slam) as bad, scripted(answering("200 OK", ["Content-Length: 100"])) as good:
         async with peers_at(bad.url, good.url) as peers:
             descriptor = await peers.resolve(BLOB)
@@ -205,7 +207,7 @@ async def test_the_children_that_a_full_member_names_are_asked_and_it_is_not_bla
 
 
 @pytest.mark.parametrize("answer", [NOTHING, BUSY])
-async def test_a_holder_that_did_not_give_it_is_not_asked_again_by_the_next_source(answer: Script) -> None:
+async def test_a_holder_that_failed_is_not_asked_again_by_the_next_source(answer: Script) -> None:
     registry = FirstOf([])
     async with scripted(answer) as gone, peers_at(gone.url) as peers:
         herd = lone_herd(peers, registry, peers._index)
@@ -214,7 +216,7 @@ async def test_a_holder_that_did_not_give_it_is_not_asked_again_by_the_next_sour
         assert len(gone.heard) == 1
 
 
-async def test_peers_are_told_how_long_the_client_has_waited() -> None:
+async def test_a_request_reports_how_long_the_client_has_waited() -> None:
     async with scripted(GOOD) as peer, peers_at(peer.url) as peers:
         for waited_s in (0.9, 7.8):
             content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search(waited_s=waited_s))
@@ -222,7 +224,7 @@ async def test_peers_are_told_how_long_the_client_has_waited() -> None:
     assert [heard.headers.get(WAITED_HEADER.lower()) for heard in peer.heard] == [None, "7"]
 
 
-async def test_a_member_that_is_full_or_has_no_bytes_yet_is_worth_waiting_for_whatever_the_last_one_said() -> None:
+async def test_the_error_of_a_full_or_pending_member_takes_precedence_over_later_ones() -> None:
     for status, header, expected in (
         ("503 Not yet", "Retry-After: 1", NotYetError),
         ("503 Full", "Skvaller-Alternatives: ", FullError),
@@ -233,7 +235,7 @@ async def test_a_member_that_is_full_or_has_no_bytes_yet_is_worth_waiting_for_wh
                 await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
 
 
-async def test_children_in_another_zone_are_passed_over_by_those_who_keep_to_theirs() -> None:
+async def test_a_search_within_a_zone_skips_children_in_other_zones() -> None:
     async with scripted(FULL_NAMES_THE_SECOND) as full, scripted(GOOD) as child, peers_at(full.url, child.url) as peers:
         first = peers._index.holders(DIGEST)[:1]
         with pytest.raises(UnavailableError, match="slots are taken"):
@@ -241,7 +243,7 @@ async def test_children_in_another_zone_are_passed_over_by_those_who_keep_to_the
         assert not child.heard
 
 
-async def test_what_is_read_whole_before_it_is_given_is_not_fetched_twice_in_a_herd() -> None:
+async def test_a_blob_that_is_verified_first_is_not_hedged_in_a_rollout() -> None:
 
     async def slowly(heard: Heard, writer: asyncio.StreamWriter) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n"
@@ -257,7 +259,7 @@ async def test_what_is_read_whole_before_it_is_given_is_not_fetched_twice_in_a_h
     assert not second.heard
 
 
-async def test_one_that_another_named_may_wait_for_bytes_itself_and_is_not_hurried() -> None:
+async def test_a_peer_that_another_one_named_is_not_hedged() -> None:
     request = replace(BLOB, trace=RequestTrace(), hashes=True)
     names_two = answering("503 Full", ["Skvaller-Alternatives: peer-1,peer-2", "Content-Length: 0"])
 
@@ -273,7 +275,7 @@ async def test_one_that_another_named_may_wait_for_bytes_itself_and_is_not_hurri
     assert not [heard for heard in other.heard if heard.path.startswith("/v2/")], "at most its path is checked"
 
 
-async def test_who_is_about_to_have_it_is_asked_again_after_the_others() -> None:
+async def test_a_peer_that_expects_its_first_bytes_is_asked_again_after_the_others() -> None:
     answers = iter([answering("503 Not yet", ["Retry-After: 1", "Content-Length: 0"]), GOOD])
 
     async def soon(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -288,7 +290,7 @@ async def test_who_is_about_to_have_it_is_asked_again_after_the_others() -> None
     assert (search.lost, search.absent, search.barren) == (set(), {"peer-1"}, {"peer-0"})
 
 
-async def test_whom_a_full_one_names_is_not_asked_for_long() -> None:
+async def test_the_search_among_peers_that_full_ones_name_has_a_time_limit() -> None:
     async with scripted(FULL_NAMES_THE_SECOND) as full, scripted(GOOD) as child:
         async with peers_at(full.url, child.url, timing=Timing(hops_s=-1.0)) as peers:
             with pytest.raises(FullError):
@@ -296,7 +298,7 @@ async def test_whom_a_full_one_names_is_not_asked_for_long() -> None:
         assert not child.heard
 
 
-async def test_one_that_does_not_answer_for_long_keeps_nobody_from_asking_the_others() -> None:
+async def test_a_peer_that_is_slow_to_answer_does_not_stop_the_search() -> None:
     async with scripted(slam) as first, scripted(GOOD) as second:
         async with peers_at(first.url, second.url, timing=Timing(hops_s=0.0)) as peers:
             content = await peers.open_from(peers._index.holders(DIGEST), BLOB, Search())
@@ -304,7 +306,7 @@ async def test_one_that_does_not_answer_for_long_keeps_nobody_from_asking_the_ot
             await content.body.aclose()
 
 
-async def test_bytes_that_come_through_this_node_itself_are_not_taken_and_nobody_is_blamed() -> None:
+async def test_bytes_that_pass_through_this_node_are_refused_without_blame() -> None:
     own = answering("200 OK", [f"Content-Length: {len(DATA)}", "Skvaller-Lineage: dad,me"], DATA)
     search = Search()
     async with scripted(own) as child, peers_at(child.url) as peers:
@@ -313,7 +315,7 @@ async def test_bytes_that_come_through_this_node_itself_are_not_taken_and_nobody
     assert (search.lost, search.absent) == (set(), {"peer-0"})
 
 
-async def test_who_cannot_be_reached_is_lost_and_who_has_nothing_absent() -> None:
+async def test_a_search_records_unreachable_peers_as_lost_and_empty_ones_as_absent() -> None:
     search = Search()
     async with scripted(NOTHING) as empty, peers_at(f"http://{HOST}:{free_port()}", empty.url) as peers:
         with pytest.raises(UnavailableError):
@@ -321,7 +323,7 @@ async def test_who_cannot_be_reached_is_lost_and_who_has_nothing_absent() -> Non
     assert (search.lost, search.absent) == ({"peer-0"}, {"peer-1"})
 
 
-async def test_where_something_is_protected_members_that_do_not_keep_to_that_are_asked_in_its_name_alone() -> None:
+async def test_a_member_that_enforces_no_protection_is_asked_only_for_protected_registries() -> None:
     protection = Protection.of([("registry.test", True)])
     ranking = PeerRanking("zone", random.Random(1), asyncio.get_running_loop().time)
     other = replace(BLOB, repository=Repository("docker.io", "library/nginx"))

@@ -1,4 +1,4 @@
-"""TLS between peers: only for holders of a certificate of the cluster's authority, and renewed without a restart."""
+"""TLS between peers requires a certificate of the cluster's CA, and certificates are renewed without a restart."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class One:
 
 
 def write(directory: Path, authority: trustme.CA, trusted: trustme.CA | None = None) -> TlsFiles:
-    """Certificate, key and authority of a node, as something that renews them writes them."""
+    """Write a node's certificate, key and CA files, as a tool that renews them does."""
     directory.mkdir(exist_ok=True)
     files = TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
     issued = authority.issue_cert("node.example")
@@ -72,7 +72,7 @@ def write(directory: Path, authority: trustme.CA, trusted: trustme.CA | None = N
 
 @asynccontextmanager
 async def pair(tmp_path: Path, ours: TlsFiles | None, theirs: TlsFiles) -> AsyncGenerator[tuple[PeerClient, str]]:
-    """A client with some files, and the URL of a peer with others."""
+    """Yield a client and the URL of a peer, each with its own TLS files."""
     app = create_registry(One(tmp_path / "blob"), Metrics().face("peer"))
     async with AsyncExitStack() as stack:
         url = await stack.enter_async_context(serving(app, tls=PeerTls(theirs).server_context()))
@@ -110,7 +110,7 @@ async def test_members_exchange_bytes_whole_and_in_part_on_one_connection(
         assert len(client._pool) == 1
 
 
-async def test_strangers_get_nothing(tmp_path: Path, authority: trustme.CA) -> None:
+async def test_a_client_without_a_cluster_certificate_gets_nothing(tmp_path: Path, authority: trustme.CA) -> None:
     ours = write(tmp_path / "a", authority)
     stranger = write(tmp_path / "b", trustme.CA(), trusted=authority)
     impostor = write(tmp_path / "c", trustme.CA())
@@ -137,7 +137,7 @@ async def test_new_files_are_used_from_the_next_connection_on(tmp_path: Path, au
         assert await fetch(client, url) == DATA
 
 
-async def test_files_that_are_of_no_use_leave_the_last_good_ones_in_use(
+async def test_invalid_files_leave_the_last_good_ones_in_use(
     tmp_path: Path, authority: trustme.CA, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, other = write(tmp_path / "a", authority), write(tmp_path / "b", authority)
@@ -151,7 +151,7 @@ async def test_files_that_are_of_no_use_leave_the_last_good_ones_in_use(
         PeerTls(one)
 
 
-def test_renewed_files_are_read_again_after_a_failure_that_passes(
+def test_renewed_files_are_read_again_after_a_temporary_failure(
     tmp_path: Path, authority: trustme.CA, caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = PeerTls(write(tmp_path / "a", authority))
@@ -185,7 +185,7 @@ async def test_a_peer_that_waits_for_bytes_itself_is_not_left(
         await client.aclose()
 
 
-async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(tmp_path: Path, authority: trustme.CA) -> None:
+async def test_a_body_fails_when_the_peer_stops_sending_or_breaks_off(tmp_path: Path, authority: trustme.CA) -> None:
     files = write(tmp_path / "a", authority)
 
     async def serve(_: Scope, __: Receive, send: Send) -> None:
@@ -201,9 +201,7 @@ async def test_a_peer_that_falls_silent_or_breaks_off_is_given_up(tmp_path: Path
         await client.aclose()
 
 
-async def test_a_peer_that_gives_too_little_is_left_in_the_middle_of_a_body(
-    tmp_path: Path, authority: trustme.CA
-) -> None:
+async def test_a_slow_peer_is_left_in_the_middle_of_a_body(tmp_path: Path, authority: trustme.CA) -> None:
     files, given = write(tmp_path / "a", authority), 0
 
     async def serve(_: Scope, __: Receive, send: Send) -> None:
@@ -227,7 +225,7 @@ async def test_a_peer_that_gives_too_little_is_left_in_the_middle_of_a_body(
         assert (What.STALLED, "peer", "slow") in request.trace.steps
 
 
-async def test_a_member_that_takes_nothing_is_given_up(
+async def test_an_upload_ends_when_the_member_stops_reading(
     tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_limits, "STALL_S", 0.2)
@@ -243,20 +241,20 @@ async def test_a_member_that_takes_nothing_is_given_up(
         await client.aclose()
 
 
-async def test_nobody_there_is_unavailable(tmp_path: Path, authority: trustme.CA) -> None:
+async def test_a_peer_that_does_not_listen_is_unavailable(tmp_path: Path, authority: trustme.CA) -> None:
     client = PeerClient(PeerTls(write(tmp_path / "a", authority)))
     with pytest.raises(UnavailableError):
         await fetch(client, f"https://{HOST}:{free_port()}")
 
 
-def test_nothing_older_than_tls_1_3_is_spoken(tmp_path: Path, authority: trustme.CA) -> None:
+def test_versions_before_tls_1_3_are_refused(tmp_path: Path, authority: trustme.CA) -> None:
     tls = PeerTls(write(tmp_path / "a", authority))
     for context in (tls.server_context(), tls.client_context()):
         assert context.minimum_version is ssl.TLSVersion.TLSv1_3
         assert context.verify_mode is ssl.CERT_REQUIRED
 
 
-def test_the_three_files_go_together() -> None:
+def test_the_three_tls_files_must_be_set_together() -> None:
     with pytest.raises(SettingsError, match="go together"):
         load({"peer_certificate": "/tls.crt"}, {}, None)
 

@@ -1,4 +1,4 @@
-"""What peers are given stays below the rate, and each of them gets its share."""
+"""Uploads stay below the configured rate, and each gets its share."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def url(base: str) -> str:
     return f"{base}/v2/lib/app/blobs/{DIGEST}?ns=registry.test"
 
 
-def test_turns_follow_each_other_at_the_rate_and_little_is_saved() -> None:
+def test_slices_follow_each_other_at_the_rate_and_little_capacity_is_saved() -> None:
     rate = UploadRate(1000)
     assert rate.book(500, now=100.0) == 0
     assert rate.book(500, now=100.0) == pytest.approx(0.5 - SAVED_S)
@@ -43,7 +43,7 @@ def test_turns_follow_each_other_at_the_rate_and_little_is_saved() -> None:
 
 
 @pytest.mark.parametrize("bytes_per_s", [1, 10**6, 10**8, 10**12])
-def test_turns_are_so_small_that_each_has_one_in_every_round(bytes_per_s: int) -> None:
+def test_slices_shrink_so_that_each_upload_sends_one_per_round(bytes_per_s: int) -> None:
     rate = UploadRate(bytes_per_s)
     for rate.uploads in (1, 64, 1000):
         assert TURN_BYTES_MIN <= rate.turn_bytes <= TURN_BYTES_MAX
@@ -72,7 +72,7 @@ async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp
     assert rate.uploads == 0
 
 
-async def test_the_bytes_of_a_part_are_the_same_in_turns(tmp_path: Path) -> None:
+async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Path) -> None:
     rate = UploadRate(50 * MEGABYTE)
     app = create_registry(Paced(store(tmp_path), rate), Metrics().face("peer"))
     headers = {"Range": "bytes=1000-1500000"}
@@ -82,7 +82,7 @@ async def test_the_bytes_of_a_part_are_the_same_in_turns(tmp_path: Path) -> None
             assert await response.read() == DATA[1000:1500001]
 
 
-async def test_a_peer_that_leaves_gives_its_share_back(tmp_path: Path) -> None:
+async def test_a_closed_upload_releases_its_share(tmp_path: Path) -> None:
     rate = UploadRate(MEGABYTE)
     app = create_registry(Paced(store(tmp_path), rate), Metrics().face("peer"))
     async with serving(app) as base:

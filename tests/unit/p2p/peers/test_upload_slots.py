@@ -1,4 +1,4 @@
-"""Upload slots: what a full node says, and what the one that asked makes of it."""
+"""Upload slots: how a full node responds, and what the downloader does next."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SLOTS = 2
 
 
 class Slow:
-    """A store whose objects end only when they may."""
+    """A store whose responses end only when the test allows it."""
 
     def __init__(self) -> None:
         self.may_end = asyncio.Event()
@@ -75,7 +75,7 @@ async def node(
     slow: bool = False,
     chains: bool = False,
 ) -> AsyncGenerator[str]:
-    """The peer face of a node with `SLOTS` upload slots."""
+    """The peer listener of a node with `SLOTS` upload slots."""
     slots = Middleware(
         UploadSlots,
         observer=metrics.face("peer"),
@@ -110,7 +110,7 @@ async def test_a_node_that_was_found_slow_sends_newcomers_to_others_if_there_are
             assert answer.status == 200
 
 
-async def test_a_full_node_says_503_with_its_load_and_names_others() -> None:
+async def test_a_full_node_answers_503_with_its_load_and_names_others() -> None:
     store, metrics = Slow(), Metrics()
     names = ["node-b", "käthe, the 2nd", *"cdefghi"]
     async with node(store, metrics, *names) as url, aiohttp.ClientSession() as session:
@@ -128,7 +128,7 @@ async def test_a_full_node_says_503_with_its_load_and_names_others() -> None:
     assert metrics.refused.labels("peer", "slots")._value.get() == 1
 
 
-async def test_who_has_waited_gets_a_slot_beyond_the_others() -> None:
+async def test_a_downloader_that_has_waited_gets_an_extra_slot() -> None:
     store = Slow()
     async with node(store, Metrics(), "other") as url, aiohttp.ClientSession() as session:
         answers: list[aiohttp.ClientResponse] = []
@@ -145,7 +145,7 @@ async def test_who_has_waited_gets_a_slot_beyond_the_others() -> None:
             answer.close()
 
 
-async def test_slots_may_be_more_than_the_answers_that_are_given_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_slots_may_exceed_the_limit_on_open_responses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.unit.p2p.peers.test_upload_slots.SLOTS", ANSWERS_MAX + 1)
     async with (
         node(Slow(), Metrics()) as url,
@@ -159,7 +159,7 @@ async def test_slots_may_be_more_than_the_answers_that_are_given_otherwise(monke
             response.close()
 
 
-async def test_what_is_no_blob_needs_no_slot() -> None:
+async def test_only_blobs_need_a_slot() -> None:
     async with node(Slow(), Metrics()) as url, aiohttp.ClientSession() as session:
         busy = [await session.get(blob(url)) for _ in range(SLOTS)]
         async with session.head(blob(url)) as head, session.get(f"{url}/v2/") as version:
@@ -171,7 +171,7 @@ async def test_what_is_no_blob_needs_no_slot() -> None:
             response.close()
 
 
-async def test_a_peer_that_leaves_gives_its_slot_back() -> None:
+async def test_a_downloader_that_disconnects_releases_its_slot() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:
         for _ in range(SLOTS * 3):
@@ -187,7 +187,7 @@ def asked_by(name: str) -> dict[str, str]:
     return {READER_HEADER: name}
 
 
-async def test_a_full_node_names_its_children_first_and_never_the_one_that_asks() -> None:
+async def test_a_full_node_names_its_children_first_and_never_the_requester() -> None:
     store = Slow()
     async with node(store, Metrics(), "n1", "bob", "cyd") as url, aiohttp.ClientSession() as session:
         busy = [await session.get(blob(url), headers=asked_by(name)) for name in ("ann", "bob")]
@@ -205,7 +205,7 @@ async def test_a_full_node_names_its_children_first_and_never_the_one_that_asks(
             await response.read()
 
 
-async def test_the_only_reader_of_a_blob_is_told_and_is_the_last_of_the_children_to_be_named() -> None:
+async def test_the_only_reader_of_a_blob_gets_the_header_and_is_named_last() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:
         busy = [await session.get(blob(url), headers=asked_by(name)) for name in ("ann", "bob")]
@@ -220,7 +220,7 @@ async def test_the_only_reader_of_a_blob_is_told_and_is_the_last_of_the_children
             assert later.headers[ONLY_READER_HEADER] == "1"
 
 
-async def test_whom_the_bytes_come_through_is_told_at_once_that_there_are_none_for_it() -> None:
+async def test_a_member_in_the_lineage_gets_404_at_once() -> None:
     store = Slow()
     async with node(store, Metrics(), lineage=["dad", "granny"]) as url, aiohttp.ClientSession() as session:
         busy = [await session.get(blob(url)) for _ in range(SLOTS)]
@@ -231,7 +231,7 @@ async def test_whom_the_bytes_come_through_is_told_at_once_that_there_are_none_f
             response.close()
 
 
-async def test_a_slot_is_kept_for_the_nodes_of_the_own_zone() -> None:
+async def test_a_slot_is_reserved_for_nodes_in_the_same_zone() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:
         far = await session.get(blob(url), headers=asked_by("far1"))
@@ -244,7 +244,7 @@ async def test_a_slot_is_kept_for_the_nodes_of_the_own_zone() -> None:
             response.close()
 
 
-async def test_in_a_small_zone_one_reads_a_blob_and_each_other_is_sent_to_the_one_before_it() -> None:
+async def test_in_a_small_zone_each_downloader_is_referred_to_the_previous_one() -> None:
     store = Slow()
     async with node(store, Metrics(), "n1", chains=True) as url, aiohttp.ClientSession() as session:
 
@@ -264,7 +264,7 @@ async def test_in_a_small_zone_one_reads_a_blob_and_each_other_is_sent_to_the_on
             await response.read()
 
 
-async def test_a_member_may_have_several_parts_of_a_blob_and_counts_once() -> None:
+async def test_a_member_that_reads_several_ranges_counts_once() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:
         readers = ("ann", "ann", "ann", "far")
@@ -315,11 +315,11 @@ async def test_when_all_are_full_peers_are_unavailable() -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "3", "3/0", "-1/5", "3/64/7", "a/b", "1/99999999", " 1/2", "٣/٦"])
-def test_a_load_that_makes_no_sense_is_ignored(text: str | None) -> None:
+def test_an_invalid_load_header_is_ignored(text: str | None) -> None:
     assert Load.parse(text) is None
 
 
-def test_names_of_any_kind_come_through_a_header() -> None:
+def test_any_member_name_survives_a_header() -> None:
     names = ("a", "b c", "ü,%", "x\r\ny")
     assert read_names(write_names(names), ALTERNATIVES_MAX) == names
     assert write_names(names).isascii()

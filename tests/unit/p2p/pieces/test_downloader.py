@@ -69,7 +69,7 @@ async def test_a_piece_that_breaks_off_does_not_make_others_seem_late(tmp_path: 
 
 
 @pytest.mark.parametrize("after_a_fast_one", [False, True])
-async def test_the_first_piece_of_a_roll_out_is_not_given_up_for_being_slow(tmp_path, after_a_fast_one):
+async def test_the_first_piece_of_a_rollout_is_not_abandoned_for_being_slow(tmp_path, after_a_fast_one):
     async def slowly(heard, writer):
         await answering("206 Part", HEAD, bytes(1000))(heard, writer)
         await asyncio.sleep(2 * UNKNOWN_S)

@@ -1,4 +1,4 @@
-"""How members ask each other for pieces: what is written is read again, and nonsense is refused."""
+"""Requests for pieces survive a round trip, and invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def objects(rng: random.Random) -> list[WantedObject]:
 
 @pytest.mark.parametrize("offers", [True, False])
 @pytest.mark.parametrize("seed", range(50))
-def test_a_question_is_read_as_it_was_written(seed, offers):
+def test_a_request_is_parsed_as_it_was_written(seed, offers):
     wanted = objects(random.Random(seed))
     path, _, query = write_question(wanted, offers=offers).partition("?")
     assert path == PATH
@@ -68,7 +68,7 @@ def test_a_question_is_read_as_it_was_written(seed, offers):
         f"w=registry.test/lib/app@{DIGEST},{GIGABYTE},0,1" + ",0-1" * (BEGUN_MAX + 1),
     ],
 )
-def test_what_makes_no_sense_is_refused(text):
+def test_an_invalid_request_is_refused(text):
     with pytest.raises(ValueError, match=r"malformed|names no blob|beyond|a "):
         read_question(text.encode())
 

@@ -1,4 +1,4 @@
-"""What a node has to give in pieces."""
+"""Which pieces a node can serve."""
 
 import random
 
@@ -14,7 +14,7 @@ from mirror.p2p.pieces.uploader import PieceUploader, Supply
 DIGEST, SIZE = Digest.of(b"it"), 10**9
 
 
-def test_what_was_given_in_flight_still_counts_when_the_store_has_the_object():
+def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
     coming, held = Pieces(SIZE), set()
     supply = Supply(lambda *_: None if held else coming, lambda *_: False, held.__contains__)
     coming.add(0)
@@ -26,7 +26,7 @@ def test_what_was_given_in_flight_still_counts_when_the_store_has_the_object():
 
 
 @pytest.mark.parametrize(("status", "told", "next_piece"), [(206, 206, 1), (404, 410, 0), (503, 410, 0)])
-async def test_a_piece_that_the_rules_or_the_store_refuse_is_not_one_to_wait_for(status, told, next_piece):
+async def test_a_piece_that_the_rules_or_the_store_refuse_is_refused_for_good(status, told, next_piece):
     supply, wanted, sent = Supply(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
     contacts = Contacts("me", random.Random(1))
     giver = PieceUploader(None, blobs=Response(b"", status), supply=supply, pace=Pace(), contacts=contacts, near=bool)
