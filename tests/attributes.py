@@ -1,4 +1,4 @@
-"""Whether a directory keeps extended attributes, which some file systems do not."""
+"""Checks that a directory supports extended attributes, which some file systems do not."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from tests.lab.requirements import skip_or_fail
 
 
 def require_attributes(directory: Path) -> None:
-    """Skip the test where there are none; fail it on CI, where whose an object is must be seen to be kept."""
+    """Skip the test without extended attributes. Fail it on CI, which must prove that the origins of objects
+    persist.
+    """
     try:
         os.setxattr(directory, "user.skvaller.test", b"x")
     except OSError:

@@ -1,4 +1,4 @@
-"""What all tests share: the event loop that an agent runs on, and programs that are started safely."""
+"""Setup for all tests: the agent's event loop, process limits, and the Hypothesis profile."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 import uvloop
 from hypothesis import is_hypothesis_test, settings
 
-# gRPC's handlers at a fork crash the child, now and then, before it becomes the program that a test starts.
+# gRPC's fork handlers sometimes crash a child process before it executes the program that a test starts.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
 # A login shell allows 1,024 open files. `skvaller serve` raises that limit, and tests run its parts in this process.
@@ -46,7 +46,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Leave Hypothesis out of the coverage: the tracer makes it three times slower, and its reach depends on chance."""
+    """Exclude Hypothesis tests from coverage. Tracing makes them three times slower, and what they cover is random."""
     if is_hypothesis_test(getattr(item, "obj", None)):
         item.add_marker(pytest.mark.no_cover)
 

@@ -1,6 +1,6 @@
-"""What an agent exports, read from its own metrics: for the tests that hold documents, dashboards and alerts to it.
+"""Lists the metrics that an agent exports, so that tests can compare documents, dashboards and alerts with them.
 
-`python -m tests.exported` brings the table of `docs/reference/metrics.md` up to date.
+`python -m tests.exported` updates the table in `docs/reference/metrics.md`.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ PROCESS = frozenset(
         "virtual_memory_bytes",
     )
 )
-"""What Prometheus' own client tells of a process, on every agent."""
+"""The process metrics that the Prometheus client library adds on every agent."""
 
 
 @dataclass(frozen=True)
 class Exported:
-    """One metric: its name in queries, its type, its labels, and what its help says."""
+    """One metric: its name in queries, its type, its labels and its help text."""
 
     name: str
     kind: str
@@ -42,14 +42,14 @@ class Exported:
 
     @property
     def series(self) -> tuple[str, ...]:
-        """The names that its samples have."""
+        """The names of the metric's time series."""
         if self.kind != "histogram":
             return (self.name,)
         return tuple(f"{self.name}_{part}" for part in ("bucket", "sum", "count"))
 
 
 def exported() -> list[Exported]:
-    """Every metric of the project's own, by name."""
+    """Return all of Skvaller's own metrics, sorted by name."""
     metrics = Metrics()
     metrics.collect_from(Node(Config(name="a")))
     metrics.watch_registries(dict)

@@ -1,4 +1,4 @@
-"""The fakes that the tests of the data path share. They work in real and in simulated time."""
+"""Fake registries, peers, stores and clusters for the tests of the data path. They work in real and simulated time."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ CHUNK_BYTES = 100_000
 
 @dataclass
 class FakeRegistry:
-    """Serves `data` for any digest, or only `objects` if there are some; small ones of those come from memory.
+    """Serves `data` for any digest, or only `objects` if that is set. Small objects are served from memory.
 
-    Its connections go silent at `open_until`, and break at `fails_at` or after `breaks_after` bytes each. Each of
-    `failures` fails one request, and `failure` fails all.
+    Its connections stall at the position `open_until`. They break at the position `fails_at`, or after `breaks_after`
+    bytes each. Each entry of `failures` fails one request, and `failure` fails all.
     """
 
     data: bytes = field(default=DATA, repr=False)  # asyncio formats the arguments of slow callbacks and tasks
@@ -47,7 +47,7 @@ class FakeRegistry:
     relays: list[str] = field(default_factory=list)
     only_reader: bool = False
     silence_s: float = float("inf")
-    too_slow_s: float = float("inf")  # after so much silence, a peer's watcher leaves it
+    too_slow_s: float = float("inf")  # a stall of this length makes the reader drop a peer as too slow
     first_byte_s: float = 0.01
     chunk_bytes: int = CHUNK_BYTES
     chunk_s: float = 0.0
@@ -96,7 +96,7 @@ class FakeRegistry:
 
 @dataclass
 class FakePeer(FakeRegistry):
-    """The same as another node."""
+    """A `FakeRegistry` that presents itself as a peer."""
 
     origin: str = "peer"
     name: str = "holder"
@@ -109,7 +109,7 @@ class FakePeer(FakeRegistry):
 
 @dataclass
 class FakeStore(FakeRegistry):
-    """The same as the store of a runtime, which keeps nothing that passes through the agent."""
+    """A `FakeRegistry` that presents itself as a runtime's store, which keeps nothing that passes through the agent."""
 
     origin: str = "store"
     first_byte_s: float = 0.0
@@ -123,7 +123,7 @@ class FakeStore(FakeRegistry):
 
 @dataclass
 class FakeConnection:
-    """One response of a fake: a body, and a `mirror.core.content.source.Stream`."""
+    """One response of a fake source. It is both a body and a `mirror.core.content.source.Stream`."""
 
     source: FakeRegistry
     positions: range
@@ -164,9 +164,10 @@ class FakeConnection:
 
 
 class FakeCluster:
-    """Nodes named `<zone>-<number>`, with real herds and coordinators. The sets of names say how each behaves.
+    """Nodes named `<zone>-<number>`, with real `Herd` and `Coordinator` objects on a fake network.
 
-    The registry and the peers take a second for the blob.
+    A test sets a node's behaviour by adding its name to one of the sets. Downloading the blob takes one second, from
+    the registry or from a peer.
     """
 
     DATA = b"x" * 100_000
@@ -179,23 +180,23 @@ class FakeCluster:
         self.registry = FakeRegistry(self.DATA, failures=list(failures), first_byte_s=0.1, **pace)
         self.peer = FakePeer(self.DATA, first_byte_s=0.0, **pace)
         self.fetched_by: list[str] = []
-        self.holding: set[str] = set()  # in the index
+        self.holding: set[str] = set()  # listed as holders in the index
         self.opening: set[str] = set()  # about to have bytes
         self.giving: set[str] = set()
         self.full: set[str] = set()
-        self.barren: set[str] = set()  # they never get bytes
+        self.barren: set[str] = set()  # they never get any bytes
         self.crashed: set[str] = set()
         self.closed: set[str] = set()  # known to be unreachable
         self.cut: set[str] = set()  # they reach no other zone
         self.stuck: set[str] = set()  # they do not answer as peers
         self.silent: set[str] = set()  # they do not answer as coordinators
         self.gone: set[str] = set()  # they are silent, and the coordinators know that they have left
-        self.mute: set[str] = set()  # their own questions reach no coordinator
+        self.mute: set[str] = set()  # their own requests reach no coordinator
         self.busy_s = 0.0  # how long a coordinator takes to answer
         self.ahead = 0.0  # how many bytes an uploader holds back
         self.crossing_s = 0.0  # how long a peer in another zone takes to answer
         self.asked: list[tuple[str, str | None]] = []
-        self.waited_s = 0.0  # what the last peer that was asked heard
+        self.waited_s = 0.0  # the waiting time in the latest request to a peer
         self.claims: list[Claim] = []
         self.said: list[Renewal | Release] = []
         self.heard: list[tuple[str, str, Question | Look]] = []  # sender, coordinator, question

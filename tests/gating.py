@@ -1,4 +1,4 @@
-"""The way in to a pull, with the operator's policy, for tests that need no cluster."""
+"""Builds the agent's `Admission`, which applies the operator's policy to pulls, for tests that need no cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mirror.upstream.source import Attesting
 
 
 class Explaining(Protocol):
-    """A registry, as far as it is asked for tags here."""
+    """The part of a registry that resolves tags."""
 
     async def resolve(self, request: Request) -> Descriptor:
         """See `mirror.core.content.source.Source`."""
@@ -28,12 +28,12 @@ class Explaining(Protocol):
 
 
 class Registry(Attesting, Explaining, Lists, Protocol):
-    """All that is asked of a registry here."""
+    """All the registry operations that `Admission` needs."""
 
 
 @dataclass
 class Heard:
-    """What a cluster of this node alone knows of tags, and what its store was told."""
+    """A fake tag cache for a single node. It also records the digests that the store was told to remember."""
 
     tags: dict[Tag, Known] = field(default_factory=dict)
     remembered: list[Digest] = field(default_factory=list)
@@ -50,7 +50,9 @@ class Heard:
 
 @dataclass
 class Alone:
-    """A registry that no other node asks; `asked` is how old its answers might be, and what was invalidated."""
+    """A fake shared tag lookup that always asks the registry. `asked` records each call's age limit and invalidation
+    time.
+    """
 
     registry: Explaining
     age_s: float = 0.0
@@ -70,7 +72,7 @@ def gated(
     clock: Callable[[], float] = time.time,
     named: Callable[[Request], None] = lambda _: None,
 ) -> Admission:
-    """A gate as an agent has it."""
+    """Build an `Admission` that is wired as in an agent."""
     heard = knowledge or Heard()
     authorization = Authorization(upstream, lambda: policy, clock=clock, key=b"k")
     tags = Tags(pull, Alone(upstream), authorization, heard, lambda: policy, remember=heard.remember, clock=clock)

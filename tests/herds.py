@@ -1,4 +1,4 @@
-"""What stands for the cluster where a test is of one node alone."""
+"""Stand-ins for the cluster, for tests of a single node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ME = Target("me", "1.1")
 
 
 class Listed:
-    """An index of nothing but the holders that it is made with, whatever they hold; they are all the members."""
+    """A fake index with a fixed list of holders. They hold every object, and they are the only members."""
 
     def __init__(self, holders: Sequence[Holder] = ()) -> None:
         self.everything = list(holders)
@@ -38,7 +38,7 @@ class Listed:
 
 
 class _Itself:
-    """The only coordinator there is; whoever asks it leads."""
+    """The only coordinator. It makes every node that asks the leader."""
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         return write(Lead())
@@ -53,12 +53,12 @@ class _Peers(FirstOf):
 
 
 async def nobody_says(registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
-    """What a node hears that asks relays who gave an object, when there are none."""
+    """Stand in for asking the relays where an object came from. There are no relays, so it reports no sources."""
     return set(), False
 
 
 def lone_herd(peers: Source, upstream: Source, index: Index) -> Herd:
-    """The herd of a node that has nobody to ask: it leads whatever is not given by `peers`."""
+    """Build the `Herd` of a single node, which leads the download of every object that `peers` does not serve."""
     claims = Claims(_Itself(), lambda: Roster(Place(ME.name, ""), ()))
     givers: Givers = peers if isinstance(peers, Peers) else _Peers(peers)
     return Herd(givers, upstream, index, claims, Pace(lambda _object, _position: 0.0, time.monotonic))

@@ -1,6 +1,7 @@
-"""Loopback ports for servers that tests start. Nothing else takes such a port before its server binds it.
+"""Hands out loopback ports for test servers, which nothing else takes before the server binds them.
 
-They are below the ephemeral range, so the kernel gives them to no other socket. Each test process has its own blocks.
+The ports are below the ephemeral range, so the kernel assigns them to no other socket. Each test process reserves its
+own blocks of ports.
 """
 
 import socket
@@ -12,12 +13,12 @@ PORTS = range(20000, 29900)
 BLOCK_PORTS = 100
 
 _recent = deque(maxlen=200)
-"""Ports that were returned last. Their servers may not listen yet."""
+"""The most recently returned ports. Their servers may not be listening yet."""
 _choosing = threading.Lock()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody uses now."""
+    """Return `count` unused ports."""
     found = []
     with _choosing:
         for port in PORTS:
@@ -36,13 +37,13 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_port() -> int:
-    """A port that nobody uses now."""
+    """Return one unused port."""
     return free_ports(1)[0]
 
 
 @cache
 def _reserve(block: int) -> bool:
-    """Whether this process has a block of ports to itself. The kernel frees the lock when the process ends."""
+    """Try to reserve a block of ports for this process. The kernel frees the lock when the process ends."""
     with socket.socket(socket.AF_UNIX) as lock:
         try:
             lock.bind(f"\0skvaller-test-ports-{block}")

@@ -1,4 +1,4 @@
-"""Real HTTP servers in the test's own process: the product's, and one that misbehaves as told."""
+"""Runs real HTTP servers in the test's process: the agent's own server, and one that sends scripted responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HOST = "127.0.0.1"
 
 
 def pouring(ended: asyncio.Event) -> ASGIApp:
-    """An app that gives 100 MB in chunks, more than all buffers on the way hold, and tells when it has."""
+    """Return an app that sends 100 MB in chunks, more than all buffers on the way can hold, and then sets `ended`."""
 
     async def pour(_scope: Scope, _receive: Receive, send: Send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"100000000")]})
@@ -38,7 +38,7 @@ async def serving(
     observer: RefusalObserver | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncGenerator[str]:
-    """Serve an app as an agent does; gives its URL."""
+    """Serve an app as an agent does, and yield its URL."""
     server = HttpServer(app, HOST, free_port(), grace_s, observer=observer, tls=tls)
     server.bind()
     task = asyncio.create_task(server.serve())
@@ -51,7 +51,7 @@ async def serving(
 
 @dataclass
 class Heard:
-    """A request as a `scripted` server heard it."""
+    """A request that a `scripted` server received."""
 
     line: str
     headers: CIMultiDict[str] = field(default_factory=CIMultiDict)
@@ -70,7 +70,7 @@ Script = Callable[[Heard, asyncio.StreamWriter], Awaitable[None]]
 
 @dataclass
 class Scripted:
-    """A server that hears requests and answers each with the script's raw bytes, one connection per request."""
+    """A running `scripted` server: its URL and the requests that it received. Each connection carries one request."""
 
     url: str
     heard: list[Heard]
@@ -78,7 +78,7 @@ class Scripted:
 
 @asynccontextmanager
 async def scripted(script: Script) -> AsyncGenerator[Scripted]:
-    """Serve a script: what no real registry can be made to answer."""
+    """Run a server whose `script` writes raw responses, including ones that no real registry can be made to send."""
     heard: list[Heard] = []
     tasks: set[asyncio.Task[None]] = set()
 
@@ -111,7 +111,7 @@ async def scripted(script: Script) -> AsyncGenerator[Scripted]:
 
 
 def answering(status: str, headers: Sequence[str] = (), body: bytes = b"") -> Script:
-    """A script that always answers the same."""
+    """Return a script that always sends this response."""
 
     async def script(_: Heard, writer: asyncio.StreamWriter) -> None:
         head = "\r\n".join([f"HTTP/1.1 {status}", *headers, "Connection: close", "", ""])

@@ -1,7 +1,6 @@
-"""An event loop whose clock moves only when nothing is left to do: seconds of waiting take no time at all.
+"""An event loop whose clock jumps ahead whenever all tasks are waiting, so that sleeps take no real time.
 
-For what waits and talks through other means than sockets. A run that waits for something that never comes fails at
-once.
+Use it for code that does not communicate through sockets. A run that would wait forever fails immediately.
 """
 
 from __future__ import annotations
@@ -15,23 +14,23 @@ T = TypeVar("T")
 
 
 class SimulatedLoop(asyncio.SelectorEventLoop):
-    """`time()` begins at 0."""
+    """An event loop with a simulated clock that starts at 0."""
 
     def __init__(self) -> None:
         self._now = 0.0
         super().__init__(_Jumping(self))
 
     def time(self) -> float:
-        """Simulated seconds."""
+        """Return the simulated time in seconds."""
         return self._now
 
     def jump(self, seconds: float) -> None:
-        """Let the time pass for which all wait."""
+        """Advance the clock."""
         self._now += seconds
 
 
 class _Jumping(selectors.DefaultSelector):
-    """Waits for no file: it lets the time pass that would be waited for."""
+    """A selector that advances the clock by the timeout instead of blocking."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         super().__init__()
@@ -40,12 +39,12 @@ class _Jumping(selectors.DefaultSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         ready = super().select(0)
         if not ready:
-            assert timeout is not None, "everything waits, and for nothing that will come"
+            assert timeout is not None, "deadlock: all tasks are waiting, and no timer is set"
             self._loop.jump(max(0.0, timeout))
         return ready
 
 
 def run(scene: Coroutine[Any, Any, T]) -> T:
-    """Play a scene in simulated time."""
+    """Run a coroutine in simulated time."""
     with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         return runner.run(scene)

@@ -1,4 +1,4 @@
-"""Calls that are done in steps, done at once."""
+"""Runs a generator that does its work in steps to completion."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def outcome(steps: Generator[None, None, T]) -> T:
-    """What all the steps come to."""
+    """Exhaust the generator and return its return value."""
     while True:
         try:
             next(steps)

@@ -1,4 +1,4 @@
-"""The shape of the code, held by reading it: which package may import which, and what stays free of I/O."""
+"""Checks the code's structure by parsing it: which package may import which, and which modules stay free of I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ORDER = {
 }
 """Within each package, an entry imports only the entries after it, type annotations included."""
 SHARED = {"gossip": {"config", "counters", "errors", "released", "secret"}}
-"""Modules that all of their package may import, and that import only each other."""
+"""Modules that any module of their package may import. They import only each other."""
 RETIRED = Path("mirror/compat/retired")
 """Adapters for earlier releases. They may import every part, and no part may import them."""
 
@@ -74,7 +74,7 @@ PURE = (
     "mirror/push/placement.py",
     "mirror/upstream/ramp.py",
 )
-"""No clock, no sockets, no chance of its own: inputs are arguments, outputs return values."""
+"""Modules without clocks, sockets or their own randomness. Inputs are arguments, and outputs are return values."""
 IMPURE = {"aiohttp", "aiozmq", "asyncio", "logging", "os", "socket", "subprocess", "threading", "time", "zmq"}
 RANDOM_ALLOWED = {"Random"}
 
@@ -131,7 +131,7 @@ def imported_entries(path: Path, package: str) -> set[str]:
 
 
 @pytest.mark.parametrize("package", ORDER)
-def test_packages_import_only_what_stands_below_them(package: str) -> None:
+def test_packages_import_only_lower_layers(package: str) -> None:
     assert upward_imports(package) == []
 
 
@@ -159,7 +159,7 @@ def test_no_part_imports_retired_code() -> None:
 
 
 @pytest.mark.parametrize("path", modules("gossip"), ids=lambda path: path.stem)
-def test_gossip_knows_nothing_of_the_mirror(path: Path) -> None:
+def test_gossip_does_not_import_the_mirror(path: Path) -> None:
     assert "mirror" not in imports(path)
 
 
@@ -187,11 +187,11 @@ def test_no_module_draws_from_the_global_random_generator(path: Path) -> None:
 @pytest.mark.parametrize(
     "path", modules("gossip") + modules("mirror"), ids=lambda path: f"{path.parent.name}.{path.stem}"
 )
-def test_a_module_says_what_it_is(path: Path) -> None:
+def test_every_module_has_a_docstring(path: Path) -> None:
     assert ast.get_docstring(ast.parse(path.read_text()))
 
 
-def test_the_rules_above_can_fail(tmp_path: Path) -> None:
+def test_imports_lists_runtime_imports_and_skips_type_checking_ones(tmp_path: Path) -> None:
     bad = tmp_path / "bad.py"
     bad.write_text("import time\nfrom mirror.app import run_agent\nif TYPE_CHECKING:\n    import zmq\n")
     assert imports(bad) == {"time", "mirror"}

@@ -1,16 +1,16 @@
-"""A pull by the demo's client that nobody looks at."""
+"""A progress display that shows nothing, for pulls with the demo's client."""
 
 from __future__ import annotations
 
 
 class Unwatched:
-    """Is told how a pull goes (a `mirror.commands.demo.client.Progress`), and does not care."""
+    """A `mirror.commands.demo.client.Progress` that ignores all updates."""
 
     def begin(self, name: str, size: int) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def advance(self, name: str, size: int) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def end(self, fetched: object) -> None:
-        """Nothing."""
+        """Do nothing."""

@@ -1,4 +1,4 @@
-"""Agents of the product on the nodes of the lab, started as an operator starts them."""
+"""Starts real agents on the lab's nodes as an operator would, and waits for them to reach a given state."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ SECRET = bytes(range(64, 112))
 
 
 class Agent:
-    """The agent of one node, with the containerd store. `process` is its process: stop, kill or pause it.
+    """The agent of one node, with the containerd store. A test can stop, kill or pause its `process`.
 
-    `code` is the directory of the packages that it runs; `within` are the words of a command that runs another one.
-    `cluster` has the agents that `pull` waits for; `all_joined` sets it.
+    `code` is the directory of the packages that it runs. `within` is a command prefix, for example one that sets
+    limits. `cluster` lists the agents that `pull` waits for, and is set by `all_joined`.
     """
 
     def __init__(
@@ -70,19 +70,19 @@ class Agent:
         self.process = self._process(code)
 
     async def update(self, code: Path, within_s: float = READY_TIMEOUT_S) -> None:
-        """Stop it, and start that of another version in its place; returns when that answers on its ports."""
+        """Restart the agent with the version in `code`, and wait until it responds."""
         await self.process.stop()
         self.process = self._process(code)
         await self.start(within_s)
 
     def _process(self, code: Path) -> Process:
-        # Safe: without the directory in which the tests run, which would come first.
-        # However full the disk is, tests of prefetching have room: only a flag counts more than the environment.
+        # PYTHONSAFEPATH keeps the working directory off the import path, where it would take precedence over `code`.
+        # The disk limit lets tests prefetch however full the disk is. Only a flag overrides it.
         environment = {"PYTHONPATH": str(code), "PYTHONSAFEPATH": "1", "SKVALLER_PREFETCH_DISK_PERCENT_MAX": "100"}
         return self.node.process("agent", self._command, environment)
 
     async def start(self, within_s: float = READY_TIMEOUT_S) -> None:
-        """Start it; returns when it answers on its ports."""
+        """Start the agent and wait until its metrics port responds."""
         await self.process.start()
         await until(self._ready, within_s)
 
@@ -91,26 +91,28 @@ class Agent:
         return await self.fetch("metrics") is not None
 
     async def pull(self, image: Image, **options: Any) -> None:
-        """Pull an image on the node, and wait until each running agent of the cluster could get it from there.
+        """Pull an image on the node, and wait until every running agent of the cluster knows that this node has it.
 
-        `options` are those of `Node.pull`, which does not wait. That one is for pulls that are timed, may fail, or run
-        while agents are paused or cut off.
+        `options` are passed to `Node.pull`. Call that directly for pulls that are timed, may fail, or run while agents
+        are paused or cut off, because it does not wait.
         """
         await self.node.pull(image.name, **options)
         await all_see_image(self.cluster, image, self.node.name, only=False)
 
     async def probe(self, page: str) -> str:
-        """What a probe of its client face gets, with the status. Raises `CommandError` when nobody answers."""
+        """Return the body and status of a health probe on the client port. Raises `CommandError` if it gets no
+        response.
+        """
         url = f"http://127.0.0.1:{CLIENT_PORT}/{page}"
         return await self.node.run("curl", "--silent", "--max-time", "5", "--write-out", "%{http_code}", url)
 
     async def ask(self, question: str) -> Any:
-        """The answer of its local API. Raises `CommandError` when it does not answer, or with an error."""
+        """Query the agent's local API and return the JSON. Raises `CommandError` on an error or without a response."""
         url = f"http://127.0.0.1:{CLIENT_PORT}/-/api/{question}"
         return json.loads(await self.node.run("curl", "--silent", "--fail-with-body", "--max-time", "20", url))
 
     async def fetch(self, path: str) -> str | None:
-        """A page of its port for Prometheus; None when it does not answer."""
+        """Return a page from the agent's metrics port, or None if it does not respond."""
         try:
             async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
                 async with session.get(f"http://{self.node.address}:{METRICS_PORT}/{path}") as response:
@@ -129,11 +131,11 @@ class Agent:
         return total
 
     async def command(self, *arguments: str) -> str:
-        """Run one of the product's commands on the node; returns what it printed. Raises `CommandError`."""
+        """Run a `skvaller` command on the node and return its stdout. Raises `CommandError`."""
         return await self.node.run(*COMMAND, *arguments, environment={"PYTHONPATH": str(ROOT)})
 
     async def configure_podman(self, registry: str, port: int | None = None) -> None:
-        """Lead podman and skopeo on the node to the agent, with the product's own command: to a path, or a port."""
+        """Run `skvaller configure` so that podman and skopeo use the agent, under a path prefix or at `port`."""
         places = ("--registries-conf", str(self.node.registries_conf))
         which = ("--registry", registry) if port is None else ("--registry-ports", f"{registry}={port}")
         await self.command("configure", "--runtime", "podman", *which, *places)
@@ -152,9 +154,9 @@ async def start_agents(
     within_s: float = READY_TIMEOUT_S,
     code: Path = ROOT,
 ) -> list[Agent]:
-    """An agent on each node, each with all as its seeds; each node's containerd led to its agent.
+    """Start an agent on each node, with all nodes as seeds, and configure each node's containerd to use it.
 
-    `extra` are more flags for each; of two that are the same, the last one counts. The nodes are spread over `zones`.
+    `extra` adds flags for every agent. If a flag is repeated, the last one applies. The nodes are spread over `zones`.
     """
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
     agents = [
@@ -182,7 +184,7 @@ async def add_job_agent(lab: Lab, agents: Sequence[Agent], places: str, *extra: 
 
 
 async def all_joined(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) -> None:
-    """Wait until the agents have met and agree, and make them each other's `cluster`."""
+    """Wait until the agents see each other and their indexes agree, and set each agent's `cluster`."""
     await all_met(agents, within_s)
     await all_agree(agents, within_s)
     for agent in agents:
@@ -200,9 +202,9 @@ async def all_met(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) ->
 
 
 async def all_agree(agents: Sequence[Agent], within_s: float = READY_TIMEOUT_S) -> None:
-    """Wait until the running agents count the same keys for each live member, as many as that member itself does.
+    """Wait until the running agents count the same number of keys for each live member as that member itself.
 
-    Members that are gone are left out, because gossip does not repair what an agent missed of them.
+    Members that are gone are left out, because gossip does not repair updates from them that an agent missed.
     """
 
     async def equal() -> bool:
@@ -222,7 +224,7 @@ async def all_see(
 ) -> None:
     """Wait until each running agent knows that these members hold the objects, and with `only` that no other does.
 
-    An observer cannot stand in for the agents: it joins with a snapshot, which can be newer than their last update.
+    Checking an observer is not enough: it joins with a snapshot, which can be newer than the agents' last update.
     """
 
     def names(found: dict) -> set[str]:
@@ -233,7 +235,7 @@ async def all_see(
 
 
 async def all_see_tag(agents: Sequence[Agent], name: str, digest: Digest, within_s: float = READY_TIMEOUT_S) -> None:
-    """Wait until each running agent knows that the tag in an image's name means a digest."""
+    """Wait until each running agent knows that the tag in `name` resolves to `digest`."""
     await _all_find(agents, name, lambda found: found["digest"], str(digest), within_s)
 
 
@@ -251,7 +253,8 @@ async def _all_find(
         name = agent.name if isinstance(agent, DemoAgent) else agent.node.name
         deadline = time.monotonic() + within_s
         while True:
-            is_last = time.monotonic() > deadline  # a slow answer may be stale, so the last question starts late
+            # a slow response may be stale, so the last query starts after the deadline
+            is_last = time.monotonic() > deadline
             if (found := read(await _find(agent, what))) == expected:
                 break
             assert not is_last, f"after {within_s} s {name} finds {found} for {what}, not {expected}"
@@ -267,7 +270,7 @@ async def _find(agent: Agent | DemoAgent, what: str) -> dict:
 
 @asynccontextmanager
 async def observer(lab: Lab, *, secret: bytes = SECRET) -> AsyncGenerator[GossipNode]:
-    """A member of the cluster in the test's own process, which holds nothing and sees everything."""
+    """Run a gossip member in the test's own process. It holds nothing and sees the whole cluster state."""
     config = Config(
         name="observer",
         bind_address=lab.gateway,
@@ -280,9 +283,9 @@ async def observer(lab: Lab, *, secret: bytes = SECRET) -> AsyncGenerator[Gossip
 
 
 async def tag_pages(node: Node, first: str) -> tuple[list[list[str]], bool]:
-    """The tags on each page of a list, as a client on the node gets them; and whether it was warned of them.
+    """Fetch a tag list as a client on the node. Return the tags of each page, and whether they had a `Warning` header.
 
-    `first` is the path of the first page, with its query.
+    `first` is the path and query of the first page.
     """
     found, warned, following = [], [], first
     while following:

@@ -1,4 +1,4 @@
-"""A machine of the lab on which a bad server runs (`tests.integration.bad_server`), and what a test tells it."""
+"""Runs and controls a faulty server (`tests.integration.bad_server`) on a machine of the lab."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ READY_TIMEOUT_S = 20.0
 
 
 class BadMachine:
-    """Stands before `registry`; with a seed of the cluster, among its members. `process` is its server's."""
+    """A faulty server in front of `registry`. Given a seed, it also joins the cluster. `process` is the server."""
 
     def __init__(self, node: Node, registry: Registry, *seeds: str) -> None:
         self.url = f"http://{node.address}:{PORT}"
         self.asked_file = asked_file(node.directory)
-        """Grows by a line with each object that is to be spoiled and was asked for."""
+        """A file that gets one line for each request for an object that is set to fail."""
         self._address = node.address
         self._directory = node.directory
         self._order = Order()
@@ -35,35 +35,35 @@ class BadMachine:
         )
 
     async def start(self) -> None:
-        """Start its server (again), well-behaved; returns when that answers."""
+        """Start or restart the server without any fault, and wait until it accepts connections."""
         self.heal()
         await self.process.start()
-        await until(self._answers, READY_TIMEOUT_S)
+        await until(self._is_listening, READY_TIMEOUT_S)
 
     @property
     def asked(self) -> list[str]:
-        """What was asked for of what is to be spoiled, since it is."""
+        """The digests that were requested since the last `spoil`, of those that are set to fail."""
         return self.asked_file.read_text().split()
 
     def spoil(self, image: Image, fault: str, *digests: Digest) -> None:
-        """From now on do this to these objects of the image (by default its layers), and to no others."""
+        """From now on apply `fault` to these objects of the image only. The default is its layers."""
         spoiled = tuple(str(digest) for digest in digests or image.layers())
-        self._give(replace(self._order, fault=fault, layout=str(image.layout), spoiled=spoiled))
+        self._send(replace(self._order, fault=fault, layout=str(image.layout), spoiled=spoiled))
         self.asked_file.write_text("")
 
     def claim(self, *digests: Digest) -> None:
-        """Say that it has these, and nothing else."""
-        self._give(replace(self._order, claimed=tuple(str(digest) for digest in digests)))
+        """Advertise exactly these objects to the cluster."""
+        self._send(replace(self._order, claimed=tuple(str(digest) for digest in digests)))
 
     def heal(self) -> None:
-        """From now on answer well, and claim nothing."""
-        self._give(Order())
+        """From now on respond correctly, and advertise nothing."""
+        self._send(Order())
 
-    def _give(self, order: Order) -> None:
+    def _send(self, order: Order) -> None:
         self._order = order
         order.write(self._directory)
 
-    async def _answers(self) -> bool:
+    async def _is_listening(self) -> bool:
         assert self.process.running, self.process.log()
         try:
             _, writer = await asyncio.open_connection(self._address, PORT)

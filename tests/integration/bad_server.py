@@ -1,13 +1,12 @@
-"""A server of an image's objects that goes wrong as it is told: in the place of a registry, or of a peer.
+"""A server that stands in for a registry or a peer, and fails in the way that a test selects.
 
     python -m tests.integration.bad_server ADDRESS REGISTRY-URL DIRECTORY [SEED]
 
-A program for a machine of the lab (`tests.integration.bad_machine`). It looks at each request what it is to do, in a
-file of the directory (`Order`), and notes in another what it was asked for: so both outlive its death. With a seed it
-is a member of the cluster as well, with the secret that is there, and claims what the order says.
+It runs on a machine of the lab (see `tests.integration.bad_machine`). For each request it reads its instructions
+(`Order`) from a file in DIRECTORY, and it logs faulty requests to another file, so both survive when it is killed. With
+a seed it also joins the cluster, using the secret in DIRECTORY, and advertises the objects that the order claims.
 
-What it is not told to spoil it answers well: an object by digest from the image's own layout, everything else as the
-registry behind it does.
+Faulty responses take their bytes from the image's layout. All other requests are forwarded to the registry.
 """
 
 from __future__ import annotations
@@ -37,22 +36,26 @@ from tests.integration.witness import WITNESSED
 
 PORT = 5000
 NAME = "bad"
-"""Of the member."""
+"""The server's name as a cluster member."""
 CHUNK_BYTES = 64 * 1024
 POLL_S = 0.05
 TOGETHER_S = 1.0 + LATE_ANSWER_S
-"""How long a death waits for the other objects to have come as far. The bad member answers no claim, and an agent waits
-for it if it coordinates a large layer."""
+"""How long the server delays killing itself until the other objects have reached the same point. It answers no claims,
+so an agent has to wait for it if it is the coordinator of a large layer.
+"""
 PAUSE_S = 0.3
-"""Before something breaks off, so that who asked beside the runtime is cut off with it."""
+"""The pause before a response breaks off, so that the witness is cut off together with the runtime."""
 WITNESS_S = 2.0
-"""How long that pause waits for a witness that starts late. After 3 s an agent may leave a peer that sends nothing."""
+"""How long `pause` waits for a witness that starts late. After 3 s an agent may drop a peer that sends nothing."""
 Fault = Callable[["Asked", asyncio.StreamWriter], Awaitable[None]]
 
 
 @dataclass(frozen=True)
 class Order:
-    """Do the fault of this name to every GET for the objects `spoiled`, whose bytes are in `layout`; claim others."""
+    """The server's instructions: apply `fault` to every GET of the `spoiled` objects, and advertise the `claimed` ones.
+
+    The bytes of the spoiled objects are in `layout`.
+    """
 
     fault: str = ""
     layout: str = ""
@@ -61,24 +64,24 @@ class Order:
 
     @classmethod
     def read(cls, directory: Path) -> Order:
-        """The present one."""
+        """Read the current order."""
         return cls(**json.loads((directory / "order").read_text()))
 
     def write(self, directory: Path) -> None:
-        """From now on do this."""
+        """Make this the current order, atomically."""
         new = directory / "order.new"
         new.write_text(json.dumps(asdict(self)))
         new.replace(directory / "order")
 
 
 def asked_file(directory: Path) -> Path:
-    """Where a server notes what it was asked for of what it is to spoil: a digest a line."""
+    """Return the file in which the server logs requests for spoiled objects, one digest per line."""
     return directory / "asked"
 
 
 @dataclass
 class Asked:
-    """A GET for an object whose bytes are known; `start` is where the wanted range begins."""
+    """A GET for a spoiled object. `start` is the first byte of the requested range."""
 
     server: BadServer
     order: Order
@@ -89,7 +92,7 @@ class Asked:
     ranged: bool
 
     def head(self, *, status: str = "", length: int | None = None) -> bytes:
-        """The head of the right answer, or of one with another status or length."""
+        """Return the status line and headers of the correct response, or with another status or length."""
         size = len(self.data)
         lines = [f"HTTP/1.1 {status or ('206 Partial Content' if self.ranged else '200 OK')}"]
         if self.ranged and not status:
@@ -99,13 +102,13 @@ class Asked:
         return "\r\n".join([*lines, "", ""]).encode()
 
     def until(self, fraction: float) -> bytes:
-        """The right answer until so much of the object."""
+        """Return the correct response, cut off at this fraction of the object."""
         return self.head() + self.data[self.start : max(self.start, int(len(self.data) * fraction))]
 
 
 @dataclass
 class BadServer:
-    """What runs here. `due` are the objects that were given as far as this process is to live for them."""
+    """The server's state. `due` has the objects that were sent up to the point at which the process kills itself."""
 
     address: str
     registry_url: str
@@ -113,7 +116,7 @@ class BadServer:
     due: set[str] = field(default_factory=set)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, of one request."""
+        """Handle one connection, which carries one request."""
         with suppress(ConnectionError, asyncio.IncompleteReadError):
             await self._answer(reader, writer)
         writer.close()
@@ -128,7 +131,7 @@ class BadServer:
         digest = Digest(match[1], match[2]) if match else None
         order = Order.read(self.directory)
         if digest is None or str(digest) not in order.spoiled or method != "GET":
-            await self._pass_on(method, path, headers, writer)
+            await self._forward(method, path, headers, writer)
             return
         data = Path(order.layout, "blobs", digest.algorithm, digest.hex).read_bytes()
         wanted = re.fullmatch(r"bytes=(\d+)-\d*", headers.get("range", ""))
@@ -137,7 +140,7 @@ class BadServer:
         start = int(wanted[1]) if wanted else 0
         await FAULTS[order.fault](Asked(self, order, path, digest, data, start, wanted is not None), writer)
 
-    async def _pass_on(self, method: str, path: str, headers: dict[str, str], writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, method: str, path: str, headers: dict[str, str], writer: asyncio.StreamWriter) -> None:
         wanted = {name: value for name, value in headers.items() if name in {"accept", "range", "authorization"}}
         async with aiohttp.ClientSession(auto_decompress=False) as session:
             async with session.request(
@@ -152,7 +155,7 @@ class BadServer:
 
 
 async def send(writer: asyncio.StreamWriter, data: bytes) -> None:
-    """All of it, at the client's pace."""
+    """Send all of `data`, as fast as the client reads it."""
     for position in range(0, len(data), CHUNK_BYTES):
         writer.write(data[position : position + CHUNK_BYTES])
         await writer.drain()
@@ -169,7 +172,7 @@ async def pause(asked: Asked) -> None:
 
 
 def killed_at(fraction: float) -> Fault:
-    """A process that is killed when it has sent so much of each object."""
+    """Return a fault that kills the server once it has sent this fraction of each spoiled object."""
 
     async def fault(asked: Asked, writer: asyncio.StreamWriter) -> None:
         await send(writer, asked.until(fraction))
@@ -186,7 +189,7 @@ def killed_at(fraction: float) -> Fault:
 
 
 async def reset(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A connection that is reset half way: closing one that is not to linger does so."""
+    """Reset the connection half way, by closing it with a linger time of zero."""
     await send(writer, asked.until(0.5))
     await pause(asked)
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -194,13 +197,13 @@ async def reset(asked: Asked, writer: asyncio.StreamWriter) -> None:
 
 
 async def stalled(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A server that says no more half way."""
+    """Stop sending half way, and keep the connection open."""
     await send(writer, asked.until(0.5))
     await asyncio.sleep(60)
 
 
 async def throttled(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A server that gives a hundredth of what the network could."""
+    """Send at 100 kB/s, a hundredth of what the network could carry."""
     writer.write(asked.head())
     for position in range(asked.start, len(asked.data), 10_000):
         await send(writer, asked.data[position : position + 10_000])
@@ -208,24 +211,24 @@ async def throttled(asked: Asked, writer: asyncio.StreamWriter) -> None:
 
 
 async def truncated(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A file that lost its end, of which the answer says it is whole."""
+    """Announce the full length, but omit the last 1,000 bytes."""
     await send(writer, asked.head() + asked.data[asked.start : -1000])
     await pause(asked)
 
 
 async def too_short(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A Content-Length that says less than there is."""
+    """Send a Content-Length that is smaller than the body."""
     await send(writer, asked.head(status="200 OK", length=len(asked.data) - 1000) + asked.data)
 
 
 async def too_long(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A Content-Length that says more than there is."""
+    """Send a Content-Length that is larger than the body."""
     await send(writer, asked.head(status="200 OK", length=len(asked.data) + 1000) + asked.data)
     await pause(asked)
 
 
 async def whole_for_range(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A server that breaks off, and then ignores that only the rest is wanted."""
+    """Break off half way, then ignore the `Range` header of the retry and send the whole object."""
     if asked.ranged:
         await send(writer, asked.head(status="200 OK", length=len(asked.data)) + asked.data)
     else:
@@ -234,30 +237,30 @@ async def whole_for_range(asked: Asked, writer: asyncio.StreamWriter) -> None:
 
 
 async def error_500(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """An internal error."""
+    """Respond with status 500."""
     await send(writer, b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
 
 
 async def redirect_loop(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A redirect to itself."""
+    """Redirect to the same URL."""
     where = f"http://{asked.server.address}:{PORT}{asked.path}"
     await send(writer, f"HTTP/1.1 307 There\r\nLocation: {where}\r\nContent-Length: 0\r\n\r\n".encode())
 
 
 async def redirect_away(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A redirect to where the object is, as registries on object storage do."""
+    """Redirect to the real registry, as registries redirect to object storage."""
     where = asked.server.registry_url + asked.path
     await send(writer, f"HTTP/1.1 307 There\r\nLocation: {where}\r\nContent-Length: 0\r\n\r\n".encode())
 
 
 async def slow_head(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A server that does not get beyond its first words."""
+    """Stall in the middle of the headers."""
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Le")
     await asyncio.sleep(60)
 
 
 async def flipped(asked: Asked, writer: asyncio.StreamWriter) -> None:
-    """A server with one wrong byte in the middle."""
+    """Flip one bit in the middle of the object."""
     data = bytearray(asked.data)
     data[len(data) // 2] ^= 1
     await send(writer, asked.head() + bytes(data[asked.start :]))
@@ -283,20 +286,20 @@ FAULTS: dict[str, Fault] = {
 
 
 async def claim(member: GossipNode, directory: Path) -> None:
-    """Say to the cluster that this is held here which the order claims, and no more when it does no longer."""
-    told: set[str] = set()
+    """Keep advertising exactly the objects that the current order claims."""
+    advertised: set[str] = set()
     while True:
         claimed = set(Order.read(directory).claimed)
-        for digest in sorted(claimed - told):
+        for digest in sorted(claimed - advertised):
             member.add(content_key(Digest.parse(digest)))
-        for digest in sorted(told - claimed):
+        for digest in sorted(advertised - claimed):
             member.remove(content_key(Digest.parse(digest)))
-        told = claimed
+        advertised = claimed
         await asyncio.sleep(POLL_S)
 
 
 async def main(address: str, registry_url: str, directory: Path, *seeds: str) -> None:
-    """Serve without end; with a seed, as a member that has found others."""
+    """Serve forever. With a seed, first join the cluster."""
     server = BadServer(address, registry_url, directory)
     if not seeds:
         await (await asyncio.start_server(server.serve, address, PORT)).serve_forever()

@@ -1,4 +1,4 @@
-"""The lab as a fixture, its logs in the report of a test that fails, and the order of files, and `--containerd`."""
+"""Provides the `lab` fixture and the `--containerd` option, orders the test files, and reports the lab's logs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Generator
 
 RUN_LAST = ("test_containerd_pins.py", "test_containerd_store.py", "test_lab.py", "test_node.py")
-"""Files of many short tests. They keep one worker busy while the other ends its last long file."""
+"""Files with many short tests. They keep one worker busy while the other finishes its last long file."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -49,14 +49,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 async def lab() -> AsyncIterator[Lab]:
-    """An empty lab; everything in it ends with the test."""
+    """An empty lab, which is torn down after the test."""
     async with Lab.open() as lab:
         yield lab
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add what the processes of the lab wrote to the report of a test that failed."""
+    """Add the output of the lab's processes to the report of a failed test."""
     report = yield
     lab = item.funcargs.get("lab") if isinstance(item, pytest.Function) else None
     if report.failed and isinstance(lab, Lab):

@@ -1,6 +1,6 @@
-"""Runs an agent that waits seconds where others wait minutes before they make copies of an image.
+"""Runs an agent that makes extra copies of an image after seconds instead of minutes.
 
-Given to `tests.integration.agents.Agent` as what its command runs within.
+Pass it to `tests.integration.agents.Agent` as the command prefix `within`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ ORAS_VERSION = "1.2.3"
 
 @cache
 def programs() -> Path:
-    """Where oras is: on PATH, or fetched or built once."""
+    """Return the directory of oras. If it is not on PATH, fetch or build it once."""
 
     def get(work: Path) -> Path:
         return conda_install(work, f"oras={ORAS_VERSION}") or go_install(

@@ -1,4 +1,4 @@
-"""The ordinary cluster: the lab with the conditions of production. Tests of the README's claims run on it.
+"""The ordinary cluster: a lab with production conditions, on which the README's claims are tested.
 
     async with ordinary_cluster(lab, nodes=3, values="eks.yaml") as cluster:
         image = await cluster.registry.publish("team/app:v1", [50_000_000])
@@ -7,9 +7,9 @@
         async with cluster.registry.tokens.failing("hang"):
             ...
 
-The registry is a `HostedRegistry`. Each node has a disk of its own that is 84 % full, which is healthy under a kubelet.
-Agents have the settings and the memory limit that the chart renders. `side` runs the same scene with this checkout,
-without a mirror, or with a released commit and its own chart. `add_nodes` mixes sides in one cluster.
+The registry is a `HostedRegistry`. Each node has its own disk that is 84 % full, which a kubelet considers healthy.
+Agents have the settings and the memory limit that the chart renders. The option `side` selects what a node runs: this
+checkout, no mirror, or a released commit with its own chart. `add_nodes` can mix sides in one cluster.
 """
 
 from __future__ import annotations

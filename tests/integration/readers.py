@@ -1,8 +1,8 @@
-"""Many clients that ask for the same object at the same moment, as a program for a node: its loopback is its own.
+"""Requests one object with many clients at once. It runs as a program on a node, to reach that node's loopback.
 
     python -m tests.integration.readers PORT PATH CLIENTS
 
-Prints the SHA-256 of each body, hexadecimal, a line each.
+Prints the SHA-256 of each body in hexadecimal, one per line.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import sys
 
 
 async def read(port: int, path: str) -> str:
-    """Ask on a connection of its own; the hash of what comes until it is closed."""
+    """Request `path` on a new connection, and return the hash of the body."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n".encode())
     await reader.readuntil(b"\r\n\r\n")
@@ -25,7 +25,7 @@ async def read(port: int, path: str) -> str:
 
 
 async def main(port: int, path: str, clients: int) -> None:
-    """Read all of them at once."""
+    """Run all clients at once and print their hashes."""
     for each in await asyncio.gather(*(read(port, path) for _ in range(clients))):
         sys.stdout.write(f"{each}\n")
 

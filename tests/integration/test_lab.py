@@ -1,4 +1,4 @@
-"""The lab itself: what the other tests build on does what its words say."""
+"""Tests the lab itself, which the other integration tests depend on."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_an_image_of_several_architectures_is_pulled_for_this_one(lab: Lab
     assert len(image.objects("amd64") & image.objects("arm64")) == 1
 
 
-async def test_a_registry_that_is_stopped_gives_nothing_until_it_is_started(lab: Lab) -> None:
+async def test_pull_fails_while_the_registry_is_stopped_and_works_after_a_restart(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1")
     (node,) = await lab.add_nodes(1)
@@ -72,7 +72,7 @@ async def test_a_registry_that_is_stopped_gives_nothing_until_it_is_started(lab:
 
 
 @pytest.mark.parametrize("via", ["podman", "skopeo"])
-async def test_podman_and_skopeo_ask_a_mirror_first_and_the_registry_when_it_has_nothing(lab: Lab, via: Client) -> None:
+async def test_podman_and_skopeo_try_the_mirror_first_and_fall_back_to_the_registry(lab: Lab, via: Client) -> None:
     registry = await lab.add_registry("registry.test")
     mirror = await lab.add_registry("mirror.test")
     mirrored = await registry.publish("lib/mirrored:v1")
@@ -142,7 +142,7 @@ async def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_cleans_up
 
 
 def is_running(pid: int) -> bool:
-    """Whether there is such a process, other than one that waits to be reaped."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -159,7 +159,7 @@ def test_a_missing_program_skips_a_test_but_fails_it_on_ci(monkeypatch: pytest.M
         require("skopeo", "podman")
 
 
-async def test_an_image_that_was_built_is_understood_by_skopeo(tmp_path: Path) -> None:
+async def test_skopeo_can_inspect_a_built_image(tmp_path: Path) -> None:
     require("skopeo")
     image = build_image(tmp_path, "v1", {HERE: [[("a", b"a" * 5000)], [("b", b"b")]]})
     inspected = json.loads(await run("skopeo", "--insecure-policy", "inspect", f"oci:{tmp_path}:v1"))

@@ -1,10 +1,10 @@
-"""A plain client on a node, beside its runtime, that tells how its answers end; it asks for nothing twice.
+"""A plain HTTP client that runs next to a node's runtime and reports how each response ended. It never retries.
 
     python -m tests.integration.witness PORT REPOSITORY LAYOUT ASKED DIGEST...
 
-The right bytes are in the image layout. With ASKED, a file (else ""), it asks for an object as soon as that is noted
-there: the runtime has asked for it already, and is not kept from the fault that it is to meet. It notes each of its
-own requests beside that file, so that the fault can wait for it. Prints an `Ending` for each digest, as JSON.
+LAYOUT has the correct bytes. ASKED is the bad server's request log, or "". With a log, the witness requests an object
+only once it is listed there, so that the runtime's request comes first and meets the fault. The witness logs its own
+requests next to that file, so that the fault can wait for it. It prints one `Ending` per digest, as JSON.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ POLL_S = 0.002
 ASKED_S = 10.0
 """How long the runtime may take to ask."""
 SILENCE_S = 40.0
-"""Longer than an agent may be silent."""
+"""The socket timeout, which is longer than an agent may go without sending."""
 EOF = "EOF"
 WITNESSED = "witnessed"
-"""The name of the file in which it notes its requests: a digest a line."""
+"""The name of the file in which the witness logs its requests, one digest per line."""
 
 
 @dataclass(frozen=True)
 class Ending:
-    """What came of an object: a status, and so many of its bytes; and what ended that: `EOF`, or an error's name."""
+    """How one response ended: its status, the bytes received, whether they were right, and `EOF` or an error's name."""
 
     digest: str
     status: int
@@ -42,22 +42,22 @@ class Ending:
 
     @property
     def whole(self) -> bool:
-        """All came that was to come."""
+        """Whether the whole object arrived intact."""
         return self.ended == EOF and self.status == 200 and self.right and self.received == self.size
 
     @property
     def cut(self) -> bool:
-        """It broke off, in such a way that a client goes on where it did."""
+        """Whether the body ended early but cleanly, so that a client can resume from there."""
         return self.ended == EOF and self.status == 200 and self.right and 0 < self.received < self.size
 
     @property
     def refused(self) -> bool:
-        """Nothing of it came; who asked was told so."""
+        """Whether the agent responded with an error status."""
         return self.ended == EOF and self.status >= 400
 
 
 def read(port: int, repository: str, layout: Path, asked: str, digest: str) -> Ending:
-    """Ask for one object on a connection of its own."""
+    """Request one object on a new connection."""
     wait_until_asked(asked, digest)
     received, ended = bytearray(), EOF
     try:
@@ -78,7 +78,7 @@ def read(port: int, repository: str, layout: Path, asked: str, digest: str) -> E
 
 
 def wait_until_asked(asked: str, digest: str) -> None:
-    """Wait until the runtime has asked for it. Raises TimeoutError after `ASKED_S`."""
+    """Wait until the runtime has requested the object. Raises `TimeoutError` after `ASKED_S`."""
     until = time.monotonic() + ASKED_S
     while asked and digest not in Path(asked).read_text():
         if time.monotonic() > until:
@@ -87,7 +87,7 @@ def wait_until_asked(asked: str, digest: str) -> None:
 
 
 def main(port: str, repository: str, layout: str, asked: str, *digests: str) -> None:
-    """Read all of them at once."""
+    """Request all objects at once, and print how each response ended."""
     with ThreadPoolExecutor() as threads:
         for ending in threads.map(partial(read, int(port), repository, Path(layout), asked), digests):
             sys.stdout.write(f"{json.dumps(asdict(ending))}\n")

@@ -1,4 +1,4 @@
-"""A cluster on one machine, made of real parts, for the tests that want nothing pretended.
+"""Builds a cluster on one machine from real components, for tests that must not use mocks.
 
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test")
@@ -9,11 +9,11 @@
         registry.forget()
         await registry.stop()
 
-Each node is a network namespace with an address of its own and a real containerd; each registry is a real
-docker-registry behind a front that counts what it sends. All belongs to one `Lab`, which needs root and ends
-everything when it is closed; what a crashed run left behind is removed by the next one.
+Each node is a network namespace with its own address and a real containerd. Each registry is a real docker-registry
+behind a proxy, the *front*, which counts the bytes that it sends. A `Lab` owns all of these, needs root, and stops
+everything when it is closed. The next run removes whatever a crashed run left behind.
 
-Every wait is bounded. What the processes wrote is shown with the report of a test that fails.
+Every wait has a timeout. The report of a failed test includes the output of the processes.
 """
 
 from tests.lab.images import Image

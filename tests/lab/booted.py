@@ -1,7 +1,8 @@
-"""A machine that systemd booted: this Debian again, in a root directory, namespaces and a cgroup of its own.
+"""Boots a copy of the host's Debian under systemd, in its own root directory, namespaces and cgroup.
 
-What is written there is gone with it. The product is installed in /opt/skvaller, as its documentation says; it and its
-Python are those of the test run. Only basic.target is reached, so no service of this machine is started a second time.
+Everything written there is discarded afterwards. Skvaller is installed in /opt/skvaller as the manual describes, using
+the code and the Python of the test run. The boot stops at basic.target, so none of the host's services starts a second
+time.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ ROOT = Path(__file__).parent.parent.parent
 BOOT_TIMEOUT_S = 30.0
 CGROUPS = Path("/sys/fs/cgroup")
 DOCKER_CONTROLLERS = ("devices", "freezer")
-"""What Docker needs where cgroups are of version 1."""
+"""The controllers that Docker needs under cgroup v1."""
 
 SCRIPT = r"""
 set -e
@@ -46,10 +47,10 @@ for place in $(seq 1 $((number - 1))); do
 done
 printf '#!/opt/skvaller/bin/python\nfrom mirror.cli import main\nmain()\n' > opt/skvaller/bin/skvaller
 chmod +x opt/skvaller/bin/skvaller
-# A shared libpython would be looked for where it is on this machine.
+# Otherwise the loader would look for a shared libpython at its path on the host.
 echo /opt/seen0/lib > etc/ld.so.conf.d/00-seen.conf && chroot . ldconfig
 mount -t proc proc proc
-# Without controllers it makes no cgroups but in the hierarchies in which it has one of its own.
+# With no controllers listed, systemd creates cgroups only in the hierarchies where the machine has its own.
 echo '#subsys_name hierarchy num_cgroups enabled' > etc/no-controllers && mount --bind etc/no-controllers proc/cgroups
 mount -t sysfs -o ro sysfs sys
 mount -t tmpfs -o mode=755 tmpfs dev
@@ -77,7 +78,7 @@ exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/syste
 
 
 class Booted:
-    """The machine of `node`, which has no containerd. Made by `booted`."""
+    """A booted machine in the network namespace of `node`. Create it with `booted`."""
 
     def __init__(self, node: Node, process: Process) -> None:
         self.node = node
@@ -85,17 +86,17 @@ class Booted:
         self._init = 0
 
     async def run(self, command: str, timeout_s: float = 120) -> str:
-        """Run a shell command there; returns all that it printed. Raises `CommandError`."""
+        """Run a shell command on the machine, and return its stdout and stderr. Raises `CommandError`."""
         enter = ("nsenter", f"--target={self._init}", "--mount", "--pid", "--uts", "--ipc", "--net", "--cgroup")
         shell = ("env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "sh", "-c", f"exec 2>&1; {command}")
         return await run(*enter, "--root", "--wd", "--", *shell, timeout_s=timeout_s)
 
     def path(self, path: str) -> Path:
-        """A file there, as seen from here."""
+        """Return the host's path to a file of the machine."""
         return Path(f"/proc/{self._init}/root{path}")
 
     async def wait(self) -> None:
-        """Wait until it has booted."""
+        """Wait until systemd reports that the machine is running."""
         async with asyncio.timeout(BOOT_TIMEOUT_S):
             while not self._init:
                 assert self._process.running, self._process.log()
@@ -109,24 +110,25 @@ class Booted:
 
 @asynccontextmanager
 async def booted(node: Node, docker: Path | None = None) -> AsyncIterator[Booted]:
-    """Boot a machine in the network namespace of a node that has no containerd. It gets that of its own Debian.
+    """Boot a machine in the network namespace of a node without containerd. The node then uses the machine's
+    containerd.
 
-    `docker` is a directory to mount at /opt/docker (`tests.lab.docker`).
+    `docker` is a directory to mount at /opt/docker (see `tests.lab.docker`).
     """
     require("systemctl", "unshare", root=True)
-    place, console = node.directory / "booted", node.directory / "console.log"
-    place.mkdir()
+    directory, console = node.directory / "booted", node.directory / "console.log"
+    directory.mkdir()
     console.touch()
     packages = [Path(each) for each in sys.path if Path(each).name == "site-packages"]
-    seen = [Path(sys.base_prefix), ROOT, *packages]
+    mounted = [Path(sys.base_prefix), ROOT, *packages]
     controllers = [each for each in DOCKER_CONTROLLERS if docker and (CGROUPS / each).is_dir()]
     environment = {
         "DOCKER": str(docker or ""),
         "CONTROLLERS": " ".join(controllers),
         "NAME": node.name,
-        "PLACE": str(place),
+        "PLACE": str(directory),
         "CONSOLE": str(console),
-        "SEEN": " ".join(map(str, seen)),
+        "SEEN": " ".join(map(str, mounted)),
         "PYTHON": "python{}.{}".format(*sys.version_info),
     }
     groups = _make_groups(node.namespace, controllers)
@@ -146,7 +148,7 @@ async def booted(node: Node, docker: Path | None = None) -> AsyncIterator[Booted
 
 
 def _make_groups(name: str, controllers: list[str]) -> list[Path]:
-    """A cgroup for the machine in each hierarchy that its systemd uses, and in those of the `controllers`."""
+    """Create the machine's cgroup in each hierarchy that systemd uses, and in those of `controllers`."""
     first = [CGROUPS / each for each in ("systemd", "unified", *controllers) if (CGROUPS / each).is_dir()] or [CGROUPS]
     for each in first:
         (each / name).mkdir(exist_ok=True)
@@ -154,7 +156,7 @@ def _make_groups(name: str, controllers: list[str]) -> list[Path]:
 
 
 async def _remove(group: Path) -> None:
-    """Remove a cgroup and those below it, once the kernel has ended what was in them."""
+    """Remove a cgroup and its children, once the kernel has ended their processes."""
     async with asyncio.timeout(BOOT_TIMEOUT_S):
         while group.exists():
             for directory, _, _ in os.walk(group, topdown=False):

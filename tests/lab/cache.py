@@ -1,4 +1,4 @@
-"""What is fetched or built for the tests once, and kept in the user's cache directory until it is deleted there."""
+"""Fetches or builds test tools once, and keeps them in the user's cache directory until someone deletes them."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ BUILD_TIMEOUT_S: Final = 3600
 
 
 class FetchError(Exception):
-    """It could not be fetched or built; the message says why. What was there before still is."""
+    """A download or build failed. The message says why. The cache is unchanged."""
 
 
 def place(name: str) -> Path:
-    """Where the thing of that name (`containerd/trixie`) is kept, if it is there."""
+    """Return the cache directory for a name such as `containerd/trixie`. It may not exist yet."""
     home = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(home, "skvaller-tests", name)
 
 
 def cached(name: str, make: Callable[[Path], Path]) -> Path:
-    """The directory of that name; made unless it is there already.
+    """Return the cache directory for `name`, and create it with `make` if it is missing.
 
-    `make` gets an empty directory to work in and returns what to keep of it, which appears whole or not at all.
+    `make` gets an empty working directory and returns the path to keep, which is moved into the cache atomically.
     """
     target = place(name)
     if not target.exists():
@@ -42,23 +42,23 @@ def cached(name: str, make: Callable[[Path], Path]) -> Path:
 
 
 def go_install(programs: Path, *packages: str) -> Path:
-    """Build programs (`<package>@<version>`) into a directory, which is returned. Without cgo, at a low priority."""
+    """Build Go programs (`<package>@<version>`) into `programs`, without cgo and at low priority. Return `programs`."""
     environment = {"GOBIN": str(programs), "CGO_ENABLED": "0"}
     run("nice", "-n", "15", "go", "install", *packages, timeout_s=BUILD_TIMEOUT_S, environment=environment)
     return programs
 
 
 def installed(*programs: str) -> Path | None:
-    """The directory on PATH that has these programs; None when not all of them are in one."""
+    """Return the directory on PATH that has the first program, or None unless it has all the others too."""
     first = shutil.which(programs[0])
     directory = Path(first).parent if first else None
     return directory if directory and all((directory / program).is_file() for program in programs) else None
 
 
 def conda_install(work: Path, *packages: str) -> Path | None:
-    """Get programs of conda-forge (`<package>=<version>`) with micromamba, in seconds.
+    """Install conda-forge packages (`<package>=<version>`) with micromamba, which takes seconds.
 
-    Returns their directory, or None where there is no micromamba or no such package.
+    Return the directory of their programs, or None if micromamba or a package is missing.
     """
     try:
         run("micromamba", "create", "--yes", "--prefix", work / "conda", "--channel", "conda-forge", *packages)
@@ -73,11 +73,11 @@ def run(
     timeout_s: float = DOWNLOAD_TIMEOUT_S,
     environment: Mapping[str, str] | None = None,
 ) -> str:
-    """Run a command to its end and return what it printed. Raises `FetchError`."""
-    words = [str(word) for word in command]
+    """Run a command and return its stdout. Raises `FetchError`."""
+    arguments = [str(word) for word in command]
     try:
         completed = subprocess.run(
-            words,
+            arguments,
             cwd=directory,
             env={**os.environ, **(environment or {})},
             stdin=subprocess.DEVNULL,
@@ -87,9 +87,9 @@ def run(
             check=True,
         )
     except FileNotFoundError as error:
-        raise FetchError(f"{words[0]} is not installed") from error
+        raise FetchError(f"{arguments[0]} is not installed") from error
     except subprocess.TimeoutExpired as error:
-        raise FetchError(f"{' '.join(words)}: no end after {timeout_s:g} s") from error
+        raise FetchError(f"{' '.join(arguments)}: timed out after {timeout_s:g} s") from error
     except subprocess.CalledProcessError as error:
-        raise FetchError(f"{' '.join(words)}: exit status {error.returncode}\n{error.stderr}") from error
+        raise FetchError(f"{' '.join(arguments)}: exit status {error.returncode}\n{error.stderr}") from error
     return completed.stdout

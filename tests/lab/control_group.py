@@ -1,4 +1,4 @@
-"""Hold a process to a part of a core, few tasks or little memory, with control groups of Linux (either version)."""
+"""Limits a process's CPU, tasks or memory with Linux cgroups (v1 or v2)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PERIOD_US = 100_000
 
 
 def can_limit(controller: str) -> bool:
-    """Whether this user may make groups for `cpu`, `pids` or `memory` here."""
+    """Return whether this user can create cgroups for the controller `cpu`, `pids` or `memory`."""
     if UNIFIED and controller not in (ROOT / "cgroup.subtree_control").read_text().split():
         return False
     return os.access(_groups(controller) / "cgroup.procs", os.W_OK)
@@ -23,7 +23,7 @@ def can_limit(controller: str) -> bool:
 
 @contextmanager
 def cpu_share(pid: int, part: float) -> Iterator[None]:
-    """Within this, the process `pid` and those that it starts get `part` of a core together, as on a busy node."""
+    """Limit the process `pid` and its new children to `part` of one core in total, as on a busy node."""
     with _group("cpu", pid) as group:
         quota_us = int(part * PERIOD_US)
         if UNIFIED:
@@ -36,7 +36,7 @@ def cpu_share(pid: int, part: float) -> Iterator[None]:
 
 @contextmanager
 def task_limit(pid: int, more: int) -> Iterator[None]:
-    """Within this, they can have only so many `more` tasks than now, as in a pod that has as many as it may."""
+    """Allow the process `pid` only `more` tasks than it has now, as in a pod that is at its pids limit."""
     with _group("pids", pid) as group:
         (group / "cgroup.procs").write_text(str(pid))
         (group / "pids.max").write_text(str(int((group / "pids.current").read_text()) + more))
@@ -45,7 +45,7 @@ def task_limit(pid: int, more: int) -> Iterator[None]:
 
 @contextmanager
 def memory_limit(name: str, limit_bytes: int) -> Iterator[tuple[str, ...]]:
-    """Yields the words that run the rest of a command with a container's memory limit."""
+    """Yield a command prefix that runs the command under a memory limit, as in a container."""
     if not can_limit("memory"):
         skip_or_fail("this test needs the memory controller of cgroups")
     with _group("memory", name) as group:
@@ -54,7 +54,7 @@ def memory_limit(name: str, limit_bytes: int) -> Iterator[tuple[str, ...]]:
 
 
 def cpu_s(pid: int) -> float:
-    """How much CPU a process has used."""
+    """Return the CPU seconds that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -65,7 +65,7 @@ def _groups(controller: str) -> Path:
 
 @contextmanager
 def _group(controller: str, name: int | str) -> Iterator[Path]:
-    """A new group, which is gone afterwards; its processes are back in the one above."""
+    """Create a temporary cgroup. On exit, move its processes to the parent group and remove it."""
     group = _groups(controller) / f"skvaller-{controller}-{os.getpid()}-{name}"
     group.mkdir()
     try:

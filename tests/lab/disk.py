@@ -10,7 +10,7 @@ from tests.lab.requirements import require
 
 
 async def mount_disk(directory: Path, size: int) -> None:
-    """Mount an empty disk at a new directory of the lab, which unmounts it at its end."""
+    """Create `directory` and mount an empty disk on it. The lab unmounts it when it closes."""
     require("mkfs.ext4", root=True)
     file = directory.with_suffix(".disk")
     directory.mkdir()

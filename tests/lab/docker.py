@@ -1,10 +1,10 @@
-"""A real Docker Engine, as a service of a booted machine (`tests.lab.booted`), and a Docker Hub for it.
+"""Runs a real Docker Engine as a service of a booted machine (`tests.lab.booted`), with a local Docker Hub.
 
     async with docker_host(node, CLASSIC) as machine:  # a node of `lab.add_machines`
         await machine.run("docker pull app:v1")
 
-The engines are Debian's packages, which are downloaded once and never installed here. The machine has its own data root
-and no name server, and Docker Hub's names resolve to the lab's gateway, where `docker_hub` can answer.
+The engines are Debian's packages, which are downloaded once and never installed on the host. The machine has its own
+data root and no name server. Docker Hub's names resolve to the lab's gateway, where `docker_hub` listens.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ systemctl daemon-reload
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """The packages of a Debian release, and what daemon.json and containerd's config.toml say on such a machine."""
+    """A Docker version: the packages of a Debian release, with their daemon.json and containerd's config.toml."""
 
     suite: str
     packages: tuple[str, ...]
@@ -68,7 +68,7 @@ CONTAINERD_STORE = Engine(
 
 
 def fetch(engine: Engine) -> Path:
-    """The unpacked packages of an engine. Skips or fails the test when they cannot be downloaded."""
+    """Return the directory of an engine's unpacked packages. Skip or fail the test if the download fails."""
     try:
         return cached(f"docker/{engine.suite}", lambda work: unpack(work, engine.suite, *engine.packages))
     except FetchError as error:
@@ -79,7 +79,7 @@ def fetch(engine: Engine) -> Path:
 async def docker_host(
     node: Node, engine: Engine, daemon_json: Mapping[str, Any] | None = None, trusts: Path | None = None
 ) -> AsyncIterator[Booted]:
-    """Boot a machine on which Docker runs. `daemon_json` has more settings; `trusts` is a certificate in PEM."""
+    """Boot a machine that runs Docker. `daemon_json` adds settings, and `trusts` is a PEM certificate to trust."""
     async with booted(node, await asyncio.to_thread(fetch, engine)) as machine:
         await machine.run(SCRIPT)
         gateway = f"{node.address.rpartition('.')[0]}.1"

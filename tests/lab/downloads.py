@@ -24,7 +24,7 @@ def received(node: Node, image: Image) -> float:
 
 
 def written_bytes(pid: int) -> int:
-    """How many bytes a process has written to files on disk, including those that it deleted in time."""
+    """Return how many bytes a process has written to files, including those deleted before they reached the disk."""
     return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1])
 
 

@@ -11,7 +11,10 @@ import trustme
 from aiohttp import web
 
 FAILURES = ("refused", "hang", "eof", 503, "certificate")
-"""Any other status works too. With `certificate`, the server presents one for another name, from an unknown CA."""
+"""The ways in which a server can fail. Any other HTTP status works too.
+
+With `certificate`, the server presents a certificate for another name, from an unknown CA.
+"""
 
 AGENT_PORT_OFFSET = 1000
 """The server also listens this far above its port. A node's firewall redirects the agent's connections there."""
@@ -41,11 +44,11 @@ class FailingServer:
         self._runners: dict[bool, web.ServerRunner] = {}
 
     def bytes_sent(self, digest: object = "") -> int:
-        """The bytes of one object, or of all responses."""
+        """Return the body bytes sent for one object, or by default for all requests."""
         return sum(each.body_bytes for each in self.requests if each.path.endswith(str(digest)))
 
     async def start(self, failure: str | int | None = None, *, agent_only: bool = False) -> None:
-        """Close the open connections, and listen: healthy, or with one of `FAILURES`."""
+        """Close the open connections and listen again, either healthy or with one of `FAILURES`."""
         for for_agent in (True,) if agent_only else (True, False):
             if runner := self._runners.pop(for_agent, None):
                 for site in runner.sites:
@@ -90,7 +93,7 @@ class FailingServer:
 
 
 async def fail(request: web.BaseRequest, failure: str | int) -> web.Response:
-    """Fail an accepted request. `refused` and `certificate` become the 502 of a proxy that met them."""
+    """Fail an accepted request. `refused` and `certificate` become a 502, as a proxy would report them."""
     if failure == "hang":
         await asyncio.Event().wait()
     if failure == "eof" and request.transport:

@@ -1,10 +1,10 @@
-"""Gets other generations of containerd than the machine's own, without installing them.
+"""Fetches other containerd versions than the host's, without installing them.
 
     python -m tests.lab.fetch_containerd [trixie] [forky] [newest]
 
-Debian's packages of two other releases are downloaded and unpacked; the newest release is built from the Go module
-proxy, which takes minutes. What was fetched is kept in the user's cache directory, and a second call does nothing;
-to get a newer one, delete it there. Versions move with Debian and with containerd, so the names say where it is from.
+`trixie` and `forky` are unpacked from the packages of those Debian releases. `newest` is built from the Go module
+proxy, which takes minutes. The results stay in the user's cache directory, so a second call does nothing. Delete one
+there to update it. The names refer to the origin, because the versions behind them change over time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 from tests.lab.cache import FetchError, cached, go_install, place, run
 
 SUITES: Final = ("trixie", "forky")
-"""The Debian releases; their containerd runs with the C library of the release before."""
+"""Debian releases whose containerd also runs with the C library of the previous release."""
 NEWEST: Final = "newest"
 NAMES: Final = (*SUITES, NEWEST)
 
@@ -28,9 +28,9 @@ KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 
 
 def find(name_or_directory: str) -> Path:
-    """The directory of the programs of one containerd: fetched before by name, or given as it is.
+    """Return the directory of a containerd's programs, given the name of a fetched version or a path.
 
-    Raises `FetchError` when it is not there.
+    Raises `FetchError` if a program is missing.
     """
     fetched = name_or_directory in NAMES
     directory = (place(f"containerd/{name_or_directory}") if fetched else Path(name_or_directory)).resolve()
@@ -44,7 +44,7 @@ def find(name_or_directory: str) -> Path:
 
 
 def fetch(name: str) -> Path:
-    """Get one containerd, unless it is there already; returns the directory of its programs. Raises `FetchError`."""
+    """Fetch a containerd unless it is cached, and return the directory of its programs. Raises `FetchError`."""
     assert name in NAMES
     cached(
         f"containerd/{name}", _build if name == NEWEST else lambda work: unpack(work, name, "containerd") / "usr/bin"
@@ -53,7 +53,7 @@ def fetch(name: str) -> Path:
 
 
 def version(directory: Path | None = None) -> str:
-    """What a containerd says it is, `1.7.24`; None asks the one on PATH. Raises `FetchError`."""
+    """Return the version of the containerd in `directory` or on PATH, such as `1.7.24`. Raises `FetchError`."""
     program = str(directory / "containerd") if directory else "containerd"
     # "containerd <module> <version, maybe with a suffix of the packager> <revision>"
     number = run(program, "--version").split()[2].lstrip("v")
@@ -61,10 +61,10 @@ def version(directory: Path | None = None) -> str:
 
 
 def main() -> int:
-    """Fetch what the command line names; returns the exit code."""
+    """Fetch the versions named on the command line, and return the exit code."""
     parser = argparse.ArgumentParser(
-        description="Gets other generations of containerd than the machine's own, without installing them.",
-        epilog="Needs apt-get and dpkg for Debian's, and Go for the newest; what was fetched before is left alone.",
+        description="Fetches other containerd versions than the host's, without installing them.",
+        epilog="Debian's versions need apt-get and dpkg, and the newest needs Go. Cached versions are kept.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"which ones, of {', '.join(NAMES)}; default: all")
     names = parser.parse_args().names or NAMES
@@ -81,7 +81,7 @@ def main() -> int:
 
 
 def unpack(work: Path, suite: str, *packages: str) -> Path:
-    """Download packages of a Debian release and unpack them into one tree. The machine's package lists stay."""
+    """Download packages of a Debian release and unpack them into one tree, without changing the host's apt lists."""
     sources = work / "debian.sources"
     sources.write_text(
         f"Types: deb\nURIs: {_debian_archive()}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n"
@@ -105,7 +105,7 @@ def unpack(work: Path, suite: str, *packages: str) -> Path:
 
 
 def _debian_archive() -> str:
-    """Where this machine gets its own packages from: the same place has the other releases."""
+    """Return the URL of the host's Debian archive, which has the other releases too."""
     release = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
     conditions = ("Created-By: Packages", "Component: main", f"Release: {release}")
     archives = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *conditions).split()
@@ -115,7 +115,7 @@ def _debian_archive() -> str:
 
 
 def _build(work: Path) -> Path:
-    """Build the newest release; without cgo it lacks what the lab does not use (btrfs)."""
+    """Build the newest release. Without cgo it lacks btrfs support, which the lab does not use."""
     return go_install(work / "bin", *(f"{MODULE}/cmd/{program}@latest" for program in PROGRAMS))
 
 

@@ -1,4 +1,4 @@
-"""A real forward proxy, as companies put before the internet: Squid or Tinyproxy, with a login."""
+"""Runs a real forward proxy that requires a login, Squid or Tinyproxy, as in a company network."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ PORT = 3128
 
 @asynccontextmanager
 async def forward_proxy(product: str, host: str) -> AsyncIterator[Process]:
-    """A proxy that listens at `PORT` of `host`, and leads nowhere but to that host."""
+    """Run a proxy on `PORT` of `host`. It forwards only to that same host."""
     require(product)
     with TemporaryDirectory() as name:
         directory = Path(name)
-        directory.chmod(0o755)  # Squid gives up root
+        directory.chmod(0o755)  # Squid drops its root privileges
         file = directory / "proxy.conf"
         if product == "squid":
             hashed = await run("openssl", "passwd", "-6", PASSWORDS[product])

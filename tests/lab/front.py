@@ -1,4 +1,4 @@
-"""What stands before a registry: an HTTP proxy that counts, and hands out tokens when the registry wants them."""
+"""The HTTP proxy in front of a lab registry. It records every request, and issues tokens if the registry uses them."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _HOP_BY_HOP = {"connection", "keep-alive", "transfer-encoding", "upgrade", "te",
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """A request that came to a registry, and what was sent back; `body_bytes` is what left, even of a part.
+    """One request to a registry, and its response. `body_bytes` counts the bytes sent, also if the body was cut short.
 
-    `client` is the name of the program that asked, and the address it came from.
+    `client` is the name of the requesting program, followed by its address.
     """
 
     method: str
@@ -41,7 +41,7 @@ class Exchange:
 
 
 class Front:
-    """A proxy to `backend` (a URL), listening at an address of its own; keeps a record of every exchange."""
+    """A proxy to the URL `backend` that records every exchange."""
 
     def __init__(self, host: str, port: int, backend: str, issuer: TokenIssuer | None) -> None:
         self._address = (host, port)
@@ -51,24 +51,24 @@ class Front:
         self._session: aiohttp.ClientSession | None = None
         self.exchanges: list[Exchange] = []
         self.refusal: tuple[str, int, dict[str, str]] | None = None
-        """How the names of programs begin, and the status and headers with which all that they ask is answered."""
+        """If set: a prefix of client names, and the status and headers with which those clients are refused."""
         self.refused_requests = ""
         """A regular expression for the method and path of the requests to which `refusal` applies."""
         self.away_s = 0.0
-        """How much longer each answer takes, as from a registry that is far away."""
+        """A delay added to each response, to imitate a distant registry."""
         self._blobs = 0
         self.blobs_at_once = 0
-        """The most blobs that were on their way at the same time."""
+        """The highest number of simultaneous blob downloads."""
 
     async def start(self) -> None:
-        """Listen."""
+        """Start listening."""
         self._session = await self._stack.enter_async_context(
             aiohttp.ClientSession(auto_decompress=False, timeout=aiohttp.ClientTimeout(total=None, sock_read=300))
         )
         app = web.Application(client_max_size=2**40)
         if self._issuer is not None:
             app.router.add_route("*", "/token", self._issuer.answer)
-        app.router.add_route("*", "/{path:.*}", self._pass_on)
+        app.router.add_route("*", "/{path:.*}", self._forward)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=1)
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
@@ -78,13 +78,13 @@ class Front:
         """Close the port and every connection."""
         await self._stack.aclose()
 
-    async def _pass_on(self, request: web.Request) -> web.StreamResponse:
+    async def _forward(self, request: web.Request) -> web.StreamResponse:
         assert self._session is not None
         response = web.StreamResponse()
         sent = 0
         client = f"{_program(request)} {request.remote}"
-        is_meant = re.match(self.refused_requests, f"{request.method} {request.path}")
-        if self.refusal is not None and client.startswith(self.refusal[0]) and is_meant:
+        matches_refusal = re.match(self.refused_requests, f"{request.method} {request.path}")
+        if self.refusal is not None and client.startswith(self.refusal[0]) and matches_refusal:
             _, status, headers = self.refusal
             self.exchanges.append(Exchange(request.method, request.path, status, 0, client))
             return web.Response(status=status, headers=headers)
@@ -150,7 +150,7 @@ class TokenIssuer:
 
     @property
     def certificate_pem(self) -> bytes:
-        """What the registry trusts."""
+        """The certificate that the registry must trust."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     def is_hidden(self, text: str) -> bool:
@@ -158,14 +158,14 @@ class TokenIssuer:
         return any(repository in text for repository in self.hidden)
 
     async def answer(self, request: web.Request) -> web.Response:
-        """GET with Basic credentials (or none), or POST with a form, as OAuth 2 clients do."""
+        """Issue a token for a GET with optional Basic credentials, or for an OAuth 2 POST with a form."""
         form: Mapping[str, Any] = await request.post() if request.method == "POST" else request.query
         credentials = _basic_credentials(request.headers.get("Authorization", ""))
         if request.method == "POST":
             credentials = (str(form.get("username", "")), str(form.get("password", "")))
         if credentials is not None and credentials != self._credentials:
             return web.json_response({"errors": [{"code": "UNAUTHORIZED"}]}, status=401)
-        # Nobody in particular gets a token that opens nothing that is private, as with real registries.
+        # As with real registries, an anonymous client gets a token that grants no access to private images.
         asked = request.query.getall("scope", []) or [str(form.get("scope", ""))]
         scopes = " ".join(asked).split() if credentials or self._public else []
         token = self._token([_access(scope) for scope in scopes if credentials or not self.is_hidden(scope)])
@@ -212,7 +212,11 @@ def _base64url(data: bytes) -> str:
 
 
 def _program(request: web.Request) -> str:
-    """Who asks. An agent goes by its client's name, and is known by what it alone wants: bytes that are not encoded."""
+    """Return the requesting program's name.
+
+    An agent forwards its client's User-Agent, so it is recognized by `Accept-Encoding: identity`, which only agents
+    send.
+    """
     if request.headers.get("Accept-Encoding") == "identity":
         return "skvaller"
     return request.headers.get("User-Agent", "").partition("/")[0]

@@ -32,16 +32,16 @@ from tests.lab.registry import Login, Registry
 
 LOGIN = ("alice", "correct horse")
 AGENT_GROUP = 29990
-"""The servers take the processes of this group for agents."""
+"""The servers treat connections from processes in this group as coming from agents."""
 AS_AGENT = ("setpriv", f"--regid={AGENT_GROUP}", "--groups=0", "--")
 
 CHUNK_BYTES_MAX = 2**19
 BURST_S = 0.05
-"""A connection that fell behind its rate makes up for this much time."""
+"""A connection that has fallen behind its rate may catch up by at most this much time."""
 
 
 class HostedRegistry:
-    """Images call it `name`. A test may change the public attributes at any time."""
+    """A hosted registry that image references call `name`. A test may change the public attributes at any time."""
 
     def __init__(self, lab: Lab, registry: Registry, session: aiohttp.ClientSession) -> None:
         self.name = registry.name
@@ -97,7 +97,7 @@ class HostedRegistry:
         return sum(self.blobs.bytes_sent(layer) for layer in image.layers()) / image.size()
 
     def forget(self) -> None:
-        """Count from zero."""
+        """Clear the recorded requests of all parts."""
         for part in (self.front, self.tokens, self.backend, self.blobs):
             part.requests.clear()
 

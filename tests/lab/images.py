@@ -1,4 +1,4 @@
-"""Images of random bytes, built for one test."""
+"""Builds test images whose layers hold seeded random bytes."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX = 4_000_000
 
 HERE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
-"""The architecture of this machine, in Go's words: the one that its containerd pulls."""
+"""This machine's architecture as Go names it, which is the one that its containerd pulls."""
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image that a registry has.
+    """An image in a lab registry.
 
-    `name` is what a user types (`registry.test/lib/app:v1`); `root` is what it means: the manifest, or the index
-    of several architectures.
+    `name` is what a user types (`registry.test/lib/app:v1`). `root` is what the name resolves to: a manifest, or an
+    index of several architectures.
     """
 
     name: str
@@ -69,7 +69,7 @@ class Image:
 
 
 def build(layout: Path, tag: str, seed: str, layer_bytes: Sequence[int], architectures: Sequence[str]) -> Descriptor:
-    """Build an image with a layer of each size, not compressed; the same seed gives the same image."""
+    """Build an image with one uncompressed layer of each size. The same seed produces the same image."""
     return build_image(
         layout,
         tag,
@@ -108,6 +108,6 @@ def build_attested(layout: Path, tag: str, seed: str, layer_bytes: Sequence[int]
     return root
 
 
-def _files(chance: random.Random, number: int, size: int) -> Iterator[tuple[str, bytes]]:
+def _files(rng: random.Random, number: int, size: int) -> Iterator[tuple[str, bytes]]:
     for position in range(0, size, FILE_BYTES_MAX):
-        yield f"layer{number}/{position}", chance.randbytes(min(FILE_BYTES_MAX, size - position))
+        yield f"layer{number}/{position}", rng.randbytes(min(FILE_BYTES_MAX, size - position))

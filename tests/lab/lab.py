@@ -1,4 +1,4 @@
-"""The whole: a network with nodes and registries on it, all of which end with it."""
+"""`Lab`, which owns a test network and the nodes and registries on it, and stops them all at the end."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOG_TAIL_CHARACTERS = 8_000
 
 
 class Lab:
-    """Nodes and registries on one network. Every node knows every registry, whichever came first."""
+    """Nodes and registries on one network. Every node is configured for every registry, whichever was added first."""
 
     def __init__(self, network: Network, stack: AsyncExitStack) -> None:
         self._network = network
@@ -33,7 +33,7 @@ class Lab:
     @classmethod
     @asynccontextmanager
     async def open(cls, first_network: int = 0) -> AsyncIterator[Lab]:
-        """An empty lab; skips or fails the test when the machine lacks what it needs."""
+        """Open an empty lab. Skip or fail the test if the machine lacks a requirement."""
         require("containerd", "ctr", "docker-registry", "ip", "nsenter", "runc", "setpriv", "skopeo", root=True)
         with claim(first_network) as network:
             async with AsyncExitStack() as stack:
@@ -46,7 +46,7 @@ class Lab:
 
     @property
     def directory(self) -> Path:
-        """A place for files that go with the lab."""
+        """A temporary directory that is deleted with the lab."""
         return self._network.directory
 
     @property
@@ -55,20 +55,20 @@ class Lab:
         return list(self._nodes)
 
     def node(self, number: int) -> Node:
-        """The node of that number; they are counted from 1."""
+        """Return the node with this number, counting from 1."""
         assert number > 0, "nodes are counted from 1"
         return self._nodes[number - 1]
 
     async def add_nodes(self, count: int) -> list[Node]:
-        """Start more nodes; returns the new ones when their containerd answers."""
+        """Add nodes, and return them once their containerd responds."""
         return [await self._add_node() for _ in range(count)]
 
     async def add_machines(self, count: int) -> list[Node]:
-        """More nodes, without a containerd."""
+        """Add nodes without starting a containerd on them."""
         return [await self._add_node(containerd=False) for _ in range(count)]
 
     async def add_registry(self, name: str = "registry.test", login: Login | None = None) -> Registry:
-        """Start a registry; with a `login` it is private."""
+        """Start a registry. With a `login` it requires authentication."""
         port = FIRST_PORT + 2 * len(self._registries)
         directory = self._network.directory / f"registry-{name.replace(':', '-')}"
         registry = Registry(name, directory, self.gateway, port, login)
@@ -80,7 +80,7 @@ class Lab:
         return registry
 
     def logs(self) -> dict[str, str]:
-        """The end of what each process wrote, by its name."""
+        """Return the tail of each process's output, by process name."""
         processes = [process for node in self._nodes for process in node.processes]
         processes += [registry.process for registry in self._registries]
         return {process.name: process.log()[-LOG_TAIL_CHARACTERS:] for process in processes}

@@ -1,8 +1,8 @@
-"""One bridge with a private network, and a network namespace for each node on it.
+"""Creates the lab's private network: one bridge, and a network namespace for each node.
 
-Several runs may go on at once on one machine: each takes a free number, held by a file lock that the kernel
-releases when the run ends in whatever way. All names and addresses hold that number, so whoever takes it next
-knows what a crashed run left behind, and removes it.
+Several test runs can share a machine. Each takes a free number, and holds it with a file lock that the kernel releases
+however the run ends. All names and addresses contain that number, so the next run that takes it can find and remove
+what a crashed run left behind.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ COMMAND_TIMEOUT_S = 20.0
 
 
 class Network:
-    """The network of one run: 10.213.<number>.0/24. The machine itself is .1 on it. Made by `claim`."""
+    """The network of one run, 10.213.<number>.0/24, in which the host is .1. Create it with `claim`."""
 
     def __init__(self, number: int) -> None:
         self._prefix = f"skvlab{number}"
         self._subnet = f"10.213.{number}"
         self.directory = _temporary(number, "d")
-        """An empty directory that goes with the network."""
+        """A temporary directory that is deleted with the network."""
 
     @property
     def gateway(self) -> str:
@@ -41,7 +41,7 @@ class Network:
         return f"{self._subnet}.1"
 
     def add_namespace(self, node: int) -> tuple[str, str]:
-        """A namespace for a node (counted from 1); returns its name and its address."""
+        """Create the namespace of a node (counting from 1), and return its name and address."""
         assert 0 < node <= NODES_MAX
         namespace, link, address = f"{self._prefix}-n{node}", f"{self._prefix}n{node}", f"{self._subnet}.{10 + node}"
         _ip("netns", "add", namespace)
@@ -60,16 +60,16 @@ class Network:
         _ip("link", "add", self._prefix, "address", "02:00:00:00:00:01", "type", "bridge")
         _ip("addr", "add", f"{self.gateway}/24", "dev", self._prefix)
         _ip("link", "set", self._prefix, "up")
-        # What registries send is controlled by Reno: in a limited link's queue, a flow of BBR may starve beside others.
+        # Registries send with Reno, because a BBR flow may starve next to others in the queue of a limited link.
         subnet = f"{self._subnet}.0/24"
         _ip("route", "change", subnet, "dev", self._prefix, "src", self.gateway, "congctl", "reno")
         self.directory.mkdir()
 
     def tear_down(self) -> None:
-        """Remove everything with this network's number, whoever made it; nothing is fine too."""
-        # The kernel removes a namespace some time after it is told, and the links into it even later.
+        """Remove everything that carries this network's number, including the leftovers of earlier runs."""
+        # The kernel deletes a namespace asynchronously, and the links into it even later.
         for link in Path("/sys/class/net").glob(f"{self._prefix}n*"):
-            with suppress(RuntimeError):  # it went just now
+            with suppress(RuntimeError):  # the link has just disappeared
                 _ip("link", "del", link.name)
         for line in _ip("netns", "list").splitlines():
             namespace = line.split()[0]
@@ -84,7 +84,7 @@ class Network:
 
 @contextmanager
 def claim(first: int = 0) -> Iterator[Network]:
-    """The lowest network from `first` on that no other run uses, clean at the start and removed at the end."""
+    """Claim the lowest free network from `first` on. It starts clean and is removed on exit."""
     for number in range(first, RUNS_MAX):
         with _temporary(number, "lock").open("w") as lock:
             try:
@@ -116,7 +116,7 @@ def _ip(*arguments: str) -> str:
 
 
 def _end_processes(namespace: str) -> None:
-    """End what still runs in a namespace of ours, and wait until it did."""
+    """Kill the processes that still run in one of the lab's namespaces, and wait until they are gone."""
     deadline = time.monotonic() + COMMAND_TIMEOUT_S
     while pids := _ip("netns", "pids", namespace).split():
         if time.monotonic() > deadline:

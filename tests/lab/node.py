@@ -1,4 +1,4 @@
-"""A machine of the cluster: a network namespace, a containerd, and the clients that pull images on it."""
+"""A node of the lab: a network namespace, a containerd, and the clients that pull images on it."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ Client = Literal["ctr", "cri", "podman", "skopeo"]
 
 
 class PullError(Exception):
-    """A pull failed; the message is the client's own."""
+    """A pull failed. The message comes from the client."""
 
 
 class Node:
-    """One node. `containerd` is its process: stop, restart, kill or pause it. Made by `Lab`."""
+    """One node, created by `Lab`. A test can stop, restart, kill or pause its `containerd` process."""
 
     def __init__(self, name: str, namespace: str, address: str, directory: Path) -> None:
         self.name = name
@@ -59,13 +59,13 @@ class Node:
         self.certs_d = directory / "certs.d"
         self.root = directory / "root"
         self.environment: dict[str, str] = {}
-        """Variables of every program that starts on this node."""
+        """Environment variables for every program that starts on this node."""
         self.content_dir = self.root / "io.containerd.content.v1.content"
         self.processes: list[Process] = []
         self.is_pod = False
         """Whether it runs a job agent, whose clients use the mirror port."""
         self.login_at = ""
-        """Where podman and skopeo give their credentials, if not to the registry: the place of a mirror."""
+        """A mirror location for which podman and skopeo get credentials. If empty, they get them for the registry."""
         self.registries_conf = directory / "home" / ".config" / "containers" / "registries.conf"
         self._registries: dict[str, tuple[str, list[str]]] = {}
         self.certs_d.mkdir(parents=True)
@@ -74,13 +74,15 @@ class Node:
 
     @property
     def link(self) -> str:
-        """The name of the machine's end of this node's link, for traffic control."""
+        """The name of the host's end of this node's link, for traffic control."""
         return self.namespace.replace("-", "")
 
     def process(
         self, name: str, command: Sequence[str | Path], environment: Mapping[str, str] | None = None
     ) -> Process:
-        """A program on this node, yet to be started. It ends with the node; its log goes to the report."""
+        """Prepare a program on this node without starting it. It stops with the node, and its log goes into the
+        report.
+        """
         log = self.directory / f"{name}.log"
         environment = ChainMap(dict(environment or {}), self.environment)
         process = Process(f"{self.name} {name}", command, log, namespace=self.namespace, environment=environment)
@@ -95,13 +97,13 @@ class Node:
         max_concurrent_downloads: int = 3,
         sandbox_image: str = "registry.test/pause:1",
     ) -> None:
-        """Write containerd's configuration, which is read when it starts; 1.6 and all after it understand it.
+        """Write containerd's configuration, in a form that 1.6 and later understand. It applies at the next start.
 
-        `concurrent_layer_fetch_buffer` is in bytes; since 2.1, layers larger than it are fetched in parallel ranges.
+        `concurrent_layer_fetch_buffer` is in bytes. Since 2.1, larger layers are fetched in parallel ranges.
         """
-        # What 2.x calls by other names is said twice: versions before it ignore these tables, and 2.1 loses
-        # discard_unpacked_layers when it migrates the older one. restrict_oom_score_adj lets pods start where root
-        # lacks CAP_SYS_RESOURCE, as in many containers.
+        # Settings that 2.x renamed are written under both names: earlier versions ignore the new tables, and 2.1 loses
+        # discard_unpacked_layers when it migrates the old one. restrict_oom_score_adj lets pods start where root lacks
+        # CAP_SYS_RESOURCE, as in many containers.
         cri = 'plugins."io.containerd.grpc.v1.cri"'
         discard = f"discard_unpacked_layers = {str(discard_unpacked_layers).lower()}"
         buffer = f"concurrent_layer_fetch_buffer = {concurrent_layer_fetch_buffer}"
@@ -127,11 +129,11 @@ state = "{self.directory}/state"
   {buffer}
   max_concurrent_downloads = {max_concurrent_downloads}
 [plugins."io.containerd.nri.v1.nri"]
-  disable = true  # all nodes would bind the same socket, and of two that start together one ends
+  disable = true  # all nodes would bind the same socket, and one of two that start together would exit
 """)
 
     async def start(self) -> None:
-        """Start containerd; returns when it answers."""
+        """Start containerd and wait until it responds."""
         await self.containerd.start()
         await self.ready()
 
@@ -148,31 +150,31 @@ state = "{self.directory}/state"
                     return
 
     def add_registry(self, name: str, url: str, mirrors: Sequence[str] = ()) -> None:
-        """Tell podman and skopeo, and containerd's certs.d, where the registry `name` is.
+        """Configure the URL of the registry `name` for podman, skopeo and containerd.
 
-        `mirrors` are locations (host:port, maybe with a path) that podman and skopeo try first; containerd's
-        mirrors are not made here: that is the product's own `configure`.
+        `mirrors` are locations (host:port, optionally with a path) that podman and skopeo try first. containerd's
+        mirrors are not set here, because Skvaller's own `configure` does that.
         """
         self._registries[name] = (url.rpartition("://")[2], list(mirrors))
         host_directory = self.certs_d / name
         host_directory.mkdir(exist_ok=True)
-        # Without a [host] table, containerd 1.6 and 1.7 refuse the file and speak https.
+        # Without a [host] table, containerd 1.6 and 1.7 reject the file and use https.
         (host_directory / "hosts.toml").write_text(
             f'server = "{url}"\n\n[host."{url}"]\n  capabilities = ["pull", "resolve"]\n'
         )
         self._write_registries_conf()
 
     def use_mirror(self, registry: str, location: str) -> None:
-        """Let podman and skopeo on this node ask `location` before the registry itself."""
+        """Configure podman and skopeo on this node to try the mirror at `location` before the registry."""
         self._registries[registry][1].append(location)
         self._write_registries_conf()
 
     async def pull(
         self, image: str, via: Client = "cri", auth: tuple[str, str] | None = None, timeout_s: float = PULL_TIMEOUT_S
     ) -> float:
-        """Pull an image as one of the clients does; returns the seconds it took. Raises `PullError`.
+        """Pull an image with the client `via`, and return the seconds that it took. Raises `PullError`.
 
-        `timeout_s` is for a pull via CRI; the others have `PULL_TIMEOUT_S`.
+        `timeout_s` applies only to CRI. The other clients use `PULL_TIMEOUT_S`.
         """
         cri = partial(self._pull_cri, timeout_s=timeout_s)
         pull: dict[str, Callable[[str, tuple[str, str] | None], Awaitable[None]]]
@@ -197,10 +199,10 @@ state = "{self.directory}/state"
         await self.collect_garbage()
 
     async def collect_garbage(self) -> None:
-        """Have containerd collect its garbage now; returns when it has.
+        """Run containerd's garbage collection now, and wait for it.
 
-        Its own schedule pauses for 49 times as long as a collection takes, and does not see what is removed while one
-        runs: on a busy disk that may be never.
+        Its own schedule pauses for 49 times as long as a collection takes, and misses what is removed during a
+        collection. On a busy disk the next one may never come.
         """
         await self.ctr("leases", "create", "--id", "for-a-moment")
         await self.ctr("leases", "rm", "--sync", "for-a-moment")
@@ -213,21 +215,21 @@ state = "{self.directory}/state"
         await asyncio.gather(self.collect_garbage(), asyncio.sleep(2 * COMMIT_S))
 
     async def ctr(self, *arguments: str, containerd_namespace: str = "k8s.io") -> str:
-        """Run `ctr` against this node's containerd, in the node's network; returns what it printed."""
+        """Run `ctr` against this node's containerd, in the node's network, and return its stdout."""
         return await self.run("ctr", "--address", self.socket, "--namespace", containerd_namespace, *arguments)
 
     async def run(self, *command: str | Path, environment: Mapping[str, str] | None = None) -> str:
-        """Run a command on the node, to its end; returns what it printed. Raises `CommandError`."""
+        """Run a command on the node and return its stdout. Raises `CommandError`."""
         environment = self.environment | dict(environment or {})
         return await run(*command, namespace=self.namespace, environment=environment, timeout_s=PULL_TIMEOUT_S)
 
     def content(self) -> set[Digest]:
-        """What is in containerd's content directory now."""
+        """Return the digests that are in containerd's content directory now."""
         blobs = self.content_dir / "blobs"
         return {Digest(path.parent.name, path.name) for path in blobs.glob("*/*")}
 
     async def close(self) -> None:
-        """End everything on the node."""
+        """Stop all processes of the node."""
         for process in reversed(self.processes):
             await process.stop()
 
@@ -265,7 +267,7 @@ state = "{self.directory}/state"
         timeout_s: float = CALL_TIMEOUT_S,
         service: str = "ImageService",
     ) -> Answer:
-        """Ask containerd as a kubelet does."""
+        """Call a CRI method of containerd, as a kubelet does."""
         async with grpc.aio.insecure_channel(
             f"unix:{self.socket}", options=[("grpc.use_local_subchannel_pool", 1)]
         ) as channel:
@@ -278,10 +280,10 @@ state = "{self.directory}/state"
             return response
 
     def _login(self, image: str, auth: tuple[str, str] | None) -> dict[str, str]:
-        """The environment in which podman and skopeo read this node's registries.conf, and know these credentials.
+        """Return the environment in which podman and skopeo use this node's registries.conf and these credentials.
 
-        The credentials are for `login_at`, or else the registry's location: these clients look there once
-        registries.conf has led them elsewhere than the image's name says, and never send them to a mirror.
+        The credentials are stored for `login_at`, or else for the registry's location. These clients look them up by
+        location once registries.conf has redirected the image's name, and never send them to a mirror.
         """
         encoded = base64.b64encode(":".join(auth or ()).encode()).decode()
         auths = {}

@@ -1,6 +1,6 @@
-"""olareg, a registry of the Go module proxy: it has what docker-registry lacks, referrers and digests by sha512.
+"""Runs olareg, a registry that supports what docker-registry lacks: referrers and sha512 digests.
 
-It is built once and kept in the user's cache directory.
+It is built once from the Go module proxy and kept in the user's cache directory.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ START_TIMEOUT_S: Final = 20.0
 
 
 def build() -> Path:
-    """The program; built unless it is there. Raises `FetchError`."""
+    """Return the path of the olareg program, and build it if it is not cached. Raises `FetchError`."""
     return cached(f"olareg-{VERSION}", _build) / "olareg"
 
 
 @asynccontextmanager
 async def running(program: Path, host: str, port: int, log: Path) -> AsyncIterator[str]:
-    """An empty registry in memory; gives its URL."""
+    """Run an empty in-memory registry, and yield its URL."""
     process = Process("olareg", [program, "serve", "--addr", host, "--port", str(port), "--store-type", "mem"], log)
     url = f"http://{host}:{port}"
     await process.start()
@@ -48,7 +48,7 @@ async def running(program: Path, host: str, port: int, log: Path) -> AsyncIterat
 
 
 async def push(repository_url: str, blobs: Mapping[Digest, bytes], manifests: Mapping[str, tuple[str, bytes]]) -> None:
-    """Push blobs, and then manifests in their order: by tag or digest, each with its media type.
+    """Push the blobs, then the manifests in order. `manifests` maps a tag or digest to a media type and a body.
 
     `repository_url` is `http://HOST:PORT/v2/NAME`.
     """
@@ -68,7 +68,7 @@ async def _answers(session: aiohttp.ClientSession, url: str) -> bool:
 
 
 def _build(work: Path) -> Path:
-    # Not `go install`, which wants the list of all versions to look for deprecations: not every proxy gives it.
+    # `go install` would request the list of all versions to check for deprecations, which not every proxy serves.
     programs = work / "bin"
     run("go", "mod", "init", "programs", directory=work)
     run("go", "mod", "edit", f"-require={MODULE}@{VERSION}", directory=work)

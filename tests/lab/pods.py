@@ -1,4 +1,4 @@
-"""Containers on a node of the lab, made as a kubelet makes them."""
+"""Creates pods and containers on a lab node through CRI, as a kubelet does."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ HOST_NETWORK: Final = 2
 
 
 async def publish_pause(registry: Registry, layout: Path) -> None:
-    """Give the registry the image that holds pods together."""
+    """Build the sandbox (pause) image that every pod needs, and push it to the registry."""
     listing = subprocess.run(["ldd", SLEEP], capture_output=True, text=True, timeout=10, check=True).stdout
     files = [(path.lstrip("/"), Path(path).resolve()) for path in (SLEEP, *re.findall(r"(/\S+) \(0x", listing))]
     root = await asyncio.to_thread(build_image, layout, "pause", {HERE: [files]})
@@ -68,7 +68,7 @@ async def publish_pause(registry: Registry, layout: Path) -> None:
 
 @asynccontextmanager
 async def pod(node: Node, name: str) -> AsyncIterator[Pod]:
-    """A pod without containers, in the node's own network. Its id is the `uid`."""
+    """Run an empty pod in the node's own network. The `uid` of the yielded pod is its sandbox id."""
     config = Pod(
         metadata=Metadata(name=name, uid=name, namespace="default"),
         log_directory=str(node.directory),
@@ -84,7 +84,7 @@ async def pod(node: Node, name: str) -> AsyncIterator[Pod]:
 
 
 async def create_container(node: Node, pod: Pod, image: str) -> str:
-    """Make a container of an image that is there; it is not started. Returns its id."""
+    """Create a container from an image that the node has, without starting it. Return its id."""
     container = Container(
         metadata=ContainerMetadata(name=re.sub(r"\W", "-", image)),
         image=ImageName(image=image),

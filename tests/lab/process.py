@@ -1,4 +1,4 @@
-"""Programs that run during a test: started, stopped, killed, paused; their output kept for the report."""
+"""Starts, stops, kills and pauses programs during a test, and keeps their output for the report."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ COMMAND_TIMEOUT_S = 120.0
 
 
 class CommandError(Exception):
-    """A command ended with an error, or did not end in time; the message holds its output."""
+    """A command failed or timed out. If it failed, the message includes its output."""
 
 
 class Process:
-    """A program that runs until it is told to stop. It dies with the test run, however that ends.
+    """A long-running program. It is killed when the test run ends, even if the run crashes.
 
-    `namespace` is the network namespace to run it in; None is the machine's own.
+    `namespace` is the network namespace to run it in. None means the host's.
     """
 
     def __init__(
@@ -45,18 +45,18 @@ class Process:
 
     @property
     def running(self) -> bool:
-        """Whether it was started and has not ended (a paused process runs)."""
+        """Whether the process was started and has not exited. A paused process counts as running."""
         return self._process is not None and self._process.returncode is None
 
     @property
     def pid(self) -> int:
-        """The process id; only while it runs."""
+        """The process id, which is valid only while the process runs."""
         assert self._process is not None
         return self._process.pid
 
     async def start(self) -> None:
-        """Start it (again). Its output is added to what it wrote before."""
-        assert not self.running, f"{self.name} runs already"
+        """Start or restart the process. Its output is appended to its log."""
+        assert not self.running, f"{self.name} is already running"
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *("setpriv", "--pdeathsig", "KILL", "--", *self._command),
@@ -67,7 +67,7 @@ class Process:
             )
 
     async def listening(self, host: str, port: int) -> None:
-        """Wait until it takes connections there. Raises `TimeoutError`."""
+        """Wait until the process accepts connections at this address. Raises `TimeoutError`."""
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 try:
@@ -81,33 +81,34 @@ class Process:
                     return
 
     async def stop(self) -> None:
-        """Ask it to end, and end it by force when it does not in time."""
+        """Send SIGTERM, and SIGKILL if the process does not exit in time."""
         await self._end(signal.SIGTERM)
 
     async def kill(self) -> None:
-        """End it at once, as a crash does."""
+        """Send SIGKILL, to imitate a crash."""
         await self._end(signal.SIGKILL)
 
     async def restart(self) -> None:
-        """Stop it and start it again."""
+        """Stop the process and start it again."""
         await self.stop()
         await self.start()
 
     def pause(self) -> None:
-        """Let it hang: alive, its sockets open, and silent."""
+        """Freeze the process with SIGSTOP. Its sockets stay open, but it does not respond."""
         self._signal(signal.SIGSTOP)
-        # All threads go on until one of them gets a core and takes the signal. That one stops the others, then itself.
+        # All threads keep running until one is scheduled and handles the signal. That one stops the others, then
+        # itself.
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while (states := self._thread_states()) and states.isdisjoint("TZ"):
             assert time.monotonic() < deadline, f"{self.name} does not stop: {states}"
             time.sleep(0.001)
 
     def resume(self) -> None:
-        """Let it go on after `pause`."""
+        """Resume the process after `pause`."""
         self._signal(signal.SIGCONT)
 
     def log(self) -> str:
-        """All that it wrote, in all its runs."""
+        """Return the output of all runs of the process."""
         return self._log.read_text(errors="replace") if self._log.exists() else ""
 
     def _thread_states(self) -> set[str]:
@@ -139,9 +140,9 @@ class Process:
 
 
 def within(namespace: str | None) -> list[str]:
-    """The words that run the rest of a command in a network namespace.
+    """Return the command prefix that runs a command in a network namespace.
 
-    Not `ip netns exec`: that hides the cgroups, without which runc does not start.
+    `ip netns exec` would hide the cgroups, which runc needs to start.
     """
     return [] if namespace is None else ["nsenter", f"--net=/run/netns/{namespace}", "--"]
 
@@ -152,7 +153,7 @@ async def run(
     environment: Mapping[str, str] | None = None,
     timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> str:
-    """Run a command to its end and return what it printed, less its errors and warnings. Raises `CommandError`."""
+    """Run a command and return its stdout. Raises `CommandError`."""
     words = [*within(namespace), *(str(argument) for argument in command)]
     process = await asyncio.create_subprocess_exec(
         *words,
@@ -165,7 +166,7 @@ async def run(
         async with asyncio.timeout(timeout_s):
             output, errors = await process.communicate()
     except TimeoutError:
-        raise CommandError(f"{' '.join(words)}: no end after {timeout_s:g} s") from None
+        raise CommandError(f"{' '.join(words)}: timed out after {timeout_s:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()

@@ -1,4 +1,4 @@
-"""A real docker-registry, public or private, behind a front that counts what it sends."""
+"""Runs a real docker-registry, public or private, behind a proxy (the front) that counts the bytes it sends."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ Scheme = Literal["basic", "bearer"]
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """Who may use a private registry, and how it asks: HTTP Basic, or Bearer tokens from a token server.
+    """The credentials of a private registry, and its scheme: HTTP Basic, or Bearer tokens from a token server.
 
-    With `public`, whoever names nobody gets tokens too, and they open pulls: as at Docker Hub.
+    With `public`, anonymous clients also get tokens that allow pulls, as at Docker Hub.
     """
 
     username: str
@@ -38,7 +38,7 @@ class Login:
 
 
 class Registry:
-    """A registry that images call `name` (`registry.test`) and that listens at `url`. Made by `Lab`."""
+    """A registry that listens at `url`, and that image references call `name` (`registry.test`). Created by `Lab`."""
 
     def __init__(self, name: str, directory: Path, host: str, port: int, login: Login | None) -> None:
         self.name = name
@@ -59,13 +59,13 @@ class Registry:
         self.process = Process(f"registry {name}", ["docker-registry", "serve", configuration], directory / "log")
 
     async def start(self) -> None:
-        """Start it, or start it again where it was, with what it had; returns when it listens."""
+        """Start the registry and wait until it listens. After a stop it has the same address and content."""
         await self.process.start()
         await self.process.listening(*self._backend)
         await self._front.start()
 
     async def stop(self) -> None:
-        """From now on connections are refused. What it has stays."""
+        """Stop the registry, so that connections are refused. Its content is kept."""
         await self._front.stop()
         await self.process.stop()
 
@@ -75,9 +75,9 @@ class Registry:
         layer_bytes: Sequence[int] = (1_000_000,),
         architectures: Sequence[str] = (HERE,),
     ) -> Image:
-        """Build an image of random layers of these sizes and push it past the counting front.
+        """Build an image with random layers of these sizes, and push it. The front does not count the push.
 
-        The same arguments give the same image, in every registry of that name.
+        The same arguments produce the same image in every registry with this name.
         """
         layout = self._directory / "images"
         name = f"{self.name}/{repository_and_tag}"
@@ -87,7 +87,9 @@ class Registry:
         return Image(name, root, layout)
 
     async def push(self, layout: Path, tag: str, repository_and_tag: str, *, docker_format: bool = False) -> None:
-        """Push what `tag` means in an OCI image layout past the counting front, byte for byte or in Docker's format."""
+        """Push the image `tag` of an OCI layout, byte for byte or in Docker's format. The front does not count the
+        push.
+        """
         credentials = [f"--dest-creds={self.login.username}:{self.login.password}"] if self.login else []
         await run(
             *("skopeo", "--insecure-policy", "copy", "--quiet", "--all"),
@@ -101,17 +103,17 @@ class Registry:
 
     @property
     def exchanges(self) -> list[Exchange]:
-        """What was asked and sent since the start or the last `forget`, in the order in which it ended."""
+        """The exchanges since the start or the last `forget`, in the order in which they ended."""
         return list(self._front.exchanges)
 
     def requests_for(self, digest: Digest, method: str = "GET") -> int:
-        """How often an object was asked for by digest, whatever the answer."""
+        """Return how often an object was requested by digest, with any response status."""
         return sum(
             exchange.method == method and exchange.path.endswith(f"/{digest}") for exchange in self._front.exchanges
         )
 
     def bytes_sent(self, digest: Digest | None = None) -> int:
-        """How many bytes of an object (by default: of everything) left the registry."""
+        """Return how many bytes the registry sent for one object, or by default in total."""
         return sum(
             exchange.body_bytes
             for exchange in self._front.exchanges
@@ -124,14 +126,15 @@ class Registry:
         return self._directory / "storage/docker/registry/v2/blobs" / algorithm / encoded[:2] / encoded / "data"
 
     def blobs_at_once(self) -> int:
-        """The most blobs that were on their way at the same time."""
+        """Return the highest number of simultaneous blob downloads."""
         return self._front.blobs_at_once
 
     @contextmanager
     def refusing(self, status: int, headers: Mapping[str, str], program: str = "", only: str = "") -> Iterator[None]:
-        """Answer everything so, whoever asks for whatever; with a `program`, only what has a name that begins so.
+        """Respond to all requests with this status and these headers.
 
-        `only` is a regular expression for the requests, such as `GET .*/manifests/`.
+        `program` limits this to clients whose name starts with it. `only` limits it to requests that match a regular
+        expression, such as `GET .*/manifests/`.
         """
         self._front.refused_requests = only
         self._front.refusal = program, status, dict(headers)
@@ -146,16 +149,16 @@ class Registry:
         self.issuer.hidden.append(repository)
 
     def be_away(self, seconds: float) -> None:
-        """From now on each answer takes so much longer."""
+        """Delay every later response by `seconds`, to imitate a distant registry."""
         self._front.away_s = seconds
 
     def forget(self) -> None:
-        """Count from zero."""
+        """Reset the recorded exchanges and counters."""
         self._front.exchanges.clear()
         self._front.blobs_at_once = 0
 
     def _configuration(self, issuer: TokenIssuer | None) -> dict[str, object]:
-        """docker-registry's configuration; YAML reads JSON."""
+        """Return docker-registry's configuration. It is written as JSON, which is valid YAML."""
         configuration: dict[str, object] = {
             "version": "0.1",
             "log": {"level": "warn", "accesslog": {"disabled": True}},

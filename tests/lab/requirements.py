@@ -1,7 +1,7 @@
-"""What the lab needs of the machine: programs and root.
+"""Checks that the machine has the programs and privileges that a test needs.
 
-Where it is missing, a test is skipped and says what to install. With `CI` set in the environment it fails
-instead: there a skipped test of the real thing would go unnoticed.
+If something is missing, the test is skipped with a message that says what to install. With `CI` set in the environment
+it fails instead, because a skipped test would go unnoticed there.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PACKAGES = {
 
 
 def require(*programs: str, root: bool = False) -> None:
-    """Skip the test, or fail it on CI, unless the programs are there (and we are root, when asked for)."""
+    """Skip the test, or fail it on CI, if a program is missing or `root` is required and the user is not root."""
     missing = sorted({PACKAGES.get(program, program) for program in programs if shutil.which(program) is None})
     reasons = [f"apt-get install {' '.join(missing)}"] if missing else []
     if root and os.geteuid() != 0:
@@ -50,7 +50,7 @@ def require(*programs: str, root: bool = False) -> None:
 
 
 def skip_or_fail(reason: str) -> NoReturn:
-    """End a test that this machine cannot run."""
+    """Skip a test that this machine cannot run, or fail it on CI."""
     if os.environ.get("CI"):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)

@@ -1,7 +1,7 @@
-"""Runs the tests that meet a containerd on each of several, and prints a matrix: `python -m tests.lab.runtimes`.
+"""Runs the containerd tests against several containerd versions, and prints a matrix: `python -m tests.lab.runtimes`.
 
-The generations are the one on PATH and those of `tests.lab.fetch_containerd`, which are fetched first where they are
-not there yet. Arguments are passed on to pytest.
+It uses the containerd on PATH and those of `tests.lab.fetch_containerd`, which are fetched first if needed. Arguments
+are passed on to pytest.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ RUN_TIMEOUT_S: Final = 1800
 
 
 def main() -> int:
-    """Fetch, run and print; returns the exit code: 0 when nothing failed."""
+    """Fetch the versions, run the tests and print the matrix. Return 0 if nothing failed."""
     try:
         fetched = [fetch_containerd.fetch(name) for name in fetch_containerd.NAMES]
     except FetchError as error:
@@ -58,7 +58,7 @@ def main() -> int:
 
 
 def _run(containerd: Path | None) -> tuple[int, dict[str, str]]:
-    """Run the tests on one containerd; returns pytest's exit code, and what became of each test."""
+    """Run the tests on one containerd. Return pytest's exit code and the outcome of each test."""
     with tempfile.TemporaryDirectory() as work:
         report = Path(work, "report.xml")
         command = [sys.executable, "-m", "pytest", f"--junitxml={report}", *(str(test) for test in TESTS)]
@@ -81,11 +81,11 @@ def _matrix(outcomes: Mapping[str, Mapping[str, str]]) -> str:
     """A line for each test and a column for each version; a dash where the test did not run."""
     tests = dict.fromkeys(test for column in outcomes.values() for test in column)
     lines = [[*outcomes, "containerd"]]
-    lines += [[*(column.get(test, "-") for column in outcomes.values()), _words(test)] for test in tests]
+    lines += [[*(column.get(test, "-") for column in outcomes.values()), _label(test)] for test in tests]
     return "\n" + "".join("  ".join([*(f"{cell:7}" for cell in cells), test]) + "\n" for *cells, test in lines)
 
 
-def _words(test: str) -> str:
+def _label(test: str) -> str:
     return test.replace("test_", "").replace("_", " ")
 
 

@@ -1,4 +1,4 @@
-"""The chart's values, their schema and their use, as far as that can be told without helm."""
+"""Checks the chart's values against their schema and the templates, as far as that is possible without helm."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ SCHEMA: Final = json.loads((CHART / "values.schema.json").read_text())
 
 
 WHOLE: Final = {"affinity", "labels", "nodeSelector", "resources", "seLinuxOptions"}
-"""Tables that are one value each."""
+"""Mappings that count as a single value."""
 
 
 def merged(values: dict[str, Any], more: dict[str, Any]) -> dict[str, Any]:
-    """Values with more of them laid over, as helm does it."""
+    """Merge `more` into `values` recursively, as helm does."""
     both = {name: merged(value, more.get(name, {})) for name, value in values.items() if isinstance(value, dict)}
     return values | more | both
 
 
 def leaves(values: dict[str, Any], prefix: str = "") -> set[str]:
-    """The values' names; a list and an empty table is one value."""
+    """Return the dotted names of all values. A list or an empty mapping counts as one value."""
     found: set[str] = set()
     for name, value in values.items():
         nested = isinstance(value, dict) and value and name not in WHOLE
@@ -44,14 +44,14 @@ def leaves(values: dict[str, Any], prefix: str = "") -> set[str]:
 
 
 @pytest.mark.parametrize("file", [*VALUES_FILES, VALUES], ids=lambda file: file.stem)
-def test_every_values_file_has_only_values_that_there_are_and_the_schema_takes_them(file: Path) -> None:
+def test_values_files_use_only_known_values_and_match_the_schema(file: Path) -> None:
     values = yaml.safe_load(file.read_text())
     assert leaves(values) <= leaves(DEFAULTS)
     jsonschema.validate(merged(DEFAULTS, values), SCHEMA)
 
 
 def test_the_schema_knows_every_value() -> None:
-    # What charts that have this one as a dependency give besides.
+    # A parent chart passes `global` and `enabled` to its dependencies.
     assert SCHEMA["properties"].keys() - {"global", "enabled"} == DEFAULTS.keys()
 
 
@@ -60,16 +60,16 @@ def test_the_guide_to_platforms_names_every_values_file() -> None:
     assert sorted(re.findall(r"`(.+?)`", "".join(rows))) == [file.name for file in VALUES_FILES]
 
 
-def test_every_value_is_used_by_a_template_and_no_template_uses_another() -> None:
+def test_templates_use_every_value_and_no_undefined_one() -> None:
     templates = "".join(file.read_text() for file in sorted((CHART / "templates").iterdir()))
     used = set(re.findall(r"\.Values\.([A-Za-z.]+)", templates))
     names = leaves(DEFAULTS)
-    # `ports` and `registries` are gone through whole.
+    # The templates iterate over `ports` and `registries` as a whole.
     assert {name for name in names if not any(f"{name}.".startswith(f"{part}.") for part in used)} == set()
     assert {part for part in used if not any(f"{name}.".startswith(f"{part}.") for name in names)} == set()
 
 
-def test_the_manifests_have_no_rights_in_the_api_and_the_ports_of_the_settings() -> None:
+def test_manifests_grant_no_api_access_and_use_the_default_ports() -> None:
     parts = {part["kind"]: part for part in yaml.safe_load_all(MANIFESTS.read_text())}
     assert parts.keys() == {"ConfigMap", "DaemonSet", "ResourceQuota", "Service", "ServiceAccount"}
     pod = parts["DaemonSet"]["spec"]["template"]["spec"]

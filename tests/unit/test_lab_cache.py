@@ -1,4 +1,4 @@
-"""What is fetched for the tests is kept whole or not at all, and fetched once."""
+"""The cache of test tools stores each tool completely or not at all, and fetches it only once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
 
-def test_what_is_there_is_not_made_again() -> None:
+def test_cached_tool_is_not_built_again() -> None:
     made: list[Path] = []
 
     def make(work: Path) -> Path:
@@ -30,7 +30,7 @@ def test_what_is_there_is_not_made_again() -> None:
     assert not made[0].exists()
 
 
-def test_what_could_not_be_made_leaves_nothing_behind() -> None:
+def test_failed_build_leaves_nothing_in_the_cache() -> None:
     def fail(work: Path) -> Path:
         (work / "half").mkdir()
         run("false")
@@ -42,12 +42,12 @@ def test_what_could_not_be_made_leaves_nothing_behind() -> None:
 
 
 @pytest.mark.parametrize("name", ["newest", "/nowhere"])
-def test_a_containerd_that_is_not_there_is_named_with_what_to_do(name: str) -> None:
+def test_missing_containerd_raises_an_error_with_advice(name: str) -> None:
     with pytest.raises(FetchError, match=r"fetch_containerd newest|name one of"):
         find(name)
 
 
-def test_a_directory_of_programs_is_taken_as_it_is(tmp_path: Path) -> None:
+def test_find_accepts_a_directory_of_programs(tmp_path: Path) -> None:
     for program in PROGRAMS:
         (tmp_path / program).touch()
     assert find(str(tmp_path)) == tmp_path

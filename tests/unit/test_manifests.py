@@ -1,4 +1,4 @@
-"""The settings and flags in what is deployed are the product's own. `tests/k8s` tests the rest of it, with helm."""
+"""The deployment files use only settings and flags that exist. `tests/k8s` tests the rest of them with helm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEPLOYED: Final = sorted(
 MANIFESTS: Final = ROOT / "k8s" / "manifests" / "skvaller.yaml"
 
 FROM_THE_NODE: Final = {"SKVALLER_NAME": "node-1", "SKVALLER_ADDRESS": "10.0.0.7", "SKVALLER_ZONE": ""}
-"""What Kubernetes fills in; a label that the pod lacks is an empty text."""
+"""The variables that Kubernetes fills in. A label that the pod lacks becomes an empty string."""
 
 
 def parse(command: str) -> None:
@@ -37,11 +37,11 @@ def parse(command: str) -> None:
 @pytest.mark.parametrize("path", DEPLOYED, ids=lambda path: str(path.relative_to(ROOT / "k8s")))
 def test_every_variable_is_a_setting(path: Path) -> None:
     known = {ENVIRONMENT_PREFIX + setting.name.upper() for setting in fields(Settings)} | {"SKVALLER_CONFIG"}
-    # In the chart, the names of the five ports are put in; the manifests have them.
+    # The chart builds the names of the five port variables from parts. The rendered manifests have them in full.
     assert set(re.findall(rf"{ENVIRONMENT_PREFIX}[A-Z_]*[A-Z]\b", path.read_text())) <= known
 
 
-def test_the_manifests_environment_makes_settings() -> None:
+def test_manifest_environment_loads_as_valid_settings() -> None:
     text = MANIFESTS.read_text()
     given = dict(re.findall(r'- name: (SKVALLER_\w+)\n +value: "?([^"\n]*)"?\n', text))
     assert given.keys() | FROM_THE_NODE.keys() == set(re.findall(r"SKVALLER_\w+", text))
@@ -49,14 +49,14 @@ def test_the_manifests_environment_makes_settings() -> None:
     assert (settings.name, settings.address, settings.zone, settings.store) == ("node-1", "10.0.0.7", "", "containerd")
 
 
-def test_the_manifests_commands_are_right() -> None:
+def test_manifest_commands_parse() -> None:
     commands = set(re.findall(r"skvaller (?:configure|cleanup)[^;'\n]*", MANIFESTS.read_text()))
     assert len(commands) == 2
     for command in sorted(commands):
         parse(command)
 
 
-def test_the_units_commands_are_right() -> None:
+def test_systemd_unit_commands_parse() -> None:
     units = unit_texts(Path("/opt/skvaller/bin/skvaller"), Path("/etc/skvaller/skvaller.toml"))
     commands = re.findall(r"^Exec\w+=(.*)$", "".join(units.values()), re.MULTILINE)
     assert len(commands) == 4
@@ -64,20 +64,20 @@ def test_the_units_commands_are_right() -> None:
         parse(command)
 
 
-def test_the_image_builds_the_wheel_with_what_the_project_says() -> None:
+def test_image_build_requirements_match_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lines = (ROOT / "k8s" / "requirements-build.in").read_text().splitlines()
     assert [line for line in lines if not line.startswith("#")] == project["build-system"]["requires"]
 
 
-def test_the_image_has_what_the_project_depends_on() -> None:
+def test_image_requirements_include_every_project_dependency() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     names = {re.split(r"[<>=]", requirement)[0] for requirement in project["project"]["dependencies"]}
     locked = re.findall(r"^([a-z0-9-]+)==", (ROOT / "k8s" / "requirements.txt").read_text(), re.MULTILINE)
     assert names <= set(locked)
 
 
-def test_the_versions_are_the_projects() -> None:
+def test_installed_and_chart_versions_match_pyproject() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert installed_version() == version
     chart = (ROOT / "k8s" / "chart" / "Chart.yaml").read_text()

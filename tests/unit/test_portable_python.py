@@ -1,7 +1,7 @@
-"""The product runs on portable builds of Python, which lack what was newer than the headers that they were built with.
+"""Skvaller runs on portable Python builds, which lack features that are newer than the headers they were built with.
 
-`LACKING` has what Debian's Python 3.11 has and conda-forge's 3.11 and 3.13 do not (built for glibc 2.17), and the
-extended attributes, which CPython before 3.12 has only with glibc.
+`LACKING` matches the names that Debian's Python 3.11 has but conda-forge's 3.11 and 3.13 (built for glibc 2.17) do not.
+It also matches the extended attribute functions, which CPython before 3.12 has only with glibc.
 """
 
 from __future__ import annotations

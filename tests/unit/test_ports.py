@@ -1,4 +1,4 @@
-"""The ports that the tests' servers get are their own."""
+"""`free_ports` never hands the same port to two threads or processes."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What those who look after an agent are told by its client face."""
+"""Tests `/livez` and `/readyz` on the agent's client port."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Imitations of the registries that people use, one module for each kind, for what no real one can be had here.
+"""Imitations of popular registries that cannot run in the lab, with one module per product.
 
-`docs/reference/compatibility.md` has the list, and what is tested with them.
+`docs/reference/compatibility.md` lists them and says what is tested with them.
 """
 
 from __future__ import annotations

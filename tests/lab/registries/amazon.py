@@ -1,9 +1,9 @@
-"""Amazon's private registry: a password that is a token, and S3, which takes one kind of credentials at a time.
+"""Imitates Amazon ECR: the password is a token, and blobs come from S3, which accepts only one kind of credentials.
 
-Its links carry a session's token of several kilobytes. A HEAD of a blob is refused, as the public registry does.
+Its signed URLs contain a session token of several kilobytes. A HEAD of a blob is refused, as in the public ECR.
 
-Seen in: reports to mayflower/docker-ls and distribution/distribution, and what open-policy-agent/opa and
-buildbuddy-io/buildbuddy do about it.
+Sources: reports to mayflower/docker-ls and distribution/distribution, and workarounds in open-policy-agent/opa and
+buildbuddy-io/buildbuddy.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ class Amazon(Imitation):
     private = True
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """Basic, with a parameter that Basic does not have."""
+        """Send a Basic challenge with a `service` parameter, which Basic does not define."""
         return [f'Basic realm="https://{self.name}/",service="ecr.amazonaws.com"']
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A link of more than 8 KB."""
+        """Refuse a HEAD, and redirect a GET to a URL of more than 8 KB."""
         if request.method == "HEAD":
             return self.challenge("")
         credential = "X-Amz-Credential=ASIAEXAMPLE%2F20261218%2Feu-north-1%2Fs3%2Faws4_request"
@@ -39,7 +39,7 @@ class Amazon(Imitation):
         return self.redirect(digest, f"/{digest.hex}?{token}&X-Amz-Algorithm=AWS4-HMAC-SHA256&{credential}")
 
     async def stored(self, request: web.Request, data: bytes) -> web.Response:
-        """The link is enough: with a password beside it the request is wrong."""
+        """Reject a request that has an `Authorization` header in addition to the URL's signature."""
         if "Authorization" in request.headers:
             return web.Response(status=400, text="<Error><Code>InvalidArgument</Code></Error>")
         return await super().stored(request, data)

@@ -1,6 +1,6 @@
-"""Artifactory: a token server for each repository, and a HEAD of a manifest that is refused where a GET is not.
+"""Imitates Artifactory: each repository has its own token server, and a HEAD of a tag is refused although a GET works.
 
-Seen in: reports to containerd/containerd, and what google/go-containerregistry does about it.
+Sources: reports to containerd/containerd, and a workaround in google/go-containerregistry.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ class Artifactory(Imitation):
     private = True
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """The token server is below the API of the repository."""
+        """Name a token server under the repository's API path."""
         return [self.bearer(repository, "/artifactory/api/docker/all/v2/token")]
 
     def headers(self) -> Mapping[str, str]:
-        """Who answers."""
+        """Identify the server as Artifactory."""
         return {"X-Artifactory-Id": "0123", "X-Artifactory-Node-Id": "primary", "Server": "Artifactory/7"}
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """By tag a HEAD is refused: one of the repositories behind it is closed to this user."""
+        """Refuse a HEAD by tag, as when one repository behind the virtual one is closed to this user."""
         if request.method == "HEAD" and ":" not in request.path.rpartition("/")[2]:
             return refusal(403, "DENIED")
         return await super().manifest(request, data, digest)

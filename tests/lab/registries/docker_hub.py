@@ -1,6 +1,6 @@
-"""Docker Hub: a token for everybody, limits that are told in headers, layers at a CDN behind signed links.
+"""Imitates Docker Hub: every client needs a token, headers report rate limits, and a CDN serves layers at signed URLs.
 
-Seen in: the documentation of Docker and of updatecli, which says that only a GET of a manifest counts as a pull.
+Sources: the documentation of Docker and of updatecli, which says that only a GET of a manifest counts as a pull.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ class DockerHub(Imitation):
     name = "docker.io"
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """Whoever names nobody gets a token too."""
+        """Require a token, which anonymous clients can get too."""
         return [self.bearer(repository, service="registry.docker.io")]
 
     def headers(self) -> Mapping[str, str]:
-        """How many pulls are left."""
+        """Report how many pulls are left."""
         return {"RateLimit-Limit": "100;w=21600", "RateLimit-Remaining": "99;w=21600"}
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A link whose signature has characters that must stay as they are."""
+        """Redirect to a URL whose signature has percent-encoded characters that must not be decoded."""
         place = f"/registry-v2/docker/registry/v2/blobs/{digest.algorithm}/{digest.hex[:2]}/{digest.hex}/data"
         return self.redirect(digest, f"{place}?expires=1766080000&signature=a%2Bb%2Fc%3D&version=3")

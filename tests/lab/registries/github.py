@@ -1,8 +1,8 @@
-"""GitHub's registry: a token for everybody, and storage whose links are signed for GET alone.
+"""Imitates GitHub's registry: every client needs a token, and the storage's URLs are signed only for GET.
 
-An index is given to those alone whose `Accept` names its type.
+An index is served only if the `Accept` header lists its media type.
 
-Seen in: what containerd/stargz-snapshotter does about it, and reports to Mic92/niks3.
+Sources: a workaround in containerd/stargz-snapshotter, and reports to Mic92/niks3.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ class GitHub(Imitation):
     name = "ghcr.io"
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """Public images want a token as well."""
+        """Require a token for public images too."""
         return [self.bearer(repository)]
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """Not found, for those who do not say that they understand it."""
+        """Respond with 404 unless `Accept` lists the manifest's media type."""
         accepted = ", ".join(request.headers.getall("Accept", ()))
         if (manifest_media_type(data) or "") not in accepted:
             return refusal(404, "MANIFEST_UNKNOWN")
         return await super().manifest(request, data, digest)
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A link to Azure's storage, which holds times and a signature in percent-encoding."""
+        """Redirect to Azure's storage, with percent-encoded times and signature in the URL."""
         query = f"se=2026-12-18T17%3A40%3A00Z&sig=Qx%2BpM%2F8%3D&ske=2026-12-18T18%3A00%3A00Z&hmac={digest.hex}"
         return self.redirect(digest, f"/ghcr1/blobs/{digest}?{query}")
 

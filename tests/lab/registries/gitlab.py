@@ -1,8 +1,8 @@
-"""GitLab's registry: storage whose links are signed for the method that asked for them.
+"""Imitates GitLab's registry, whose storage URLs are signed for one HTTP method.
 
-Its dependency proxy does the same with manifests: a HEAD that is led to a link for GET is refused.
+Its dependency proxy redirects manifests too, so a HEAD that follows a URL signed for GET is refused.
 
-Seen in: reports to moby/moby and oras-project/oras.
+Sources: reports to moby/moby and oras-project/oras.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class GitLab(Imitation):
-    """`registry.gitlab.com`, with what its dependency proxy keeps."""
+    """`registry.gitlab.com`, including the behaviour of its dependency proxy."""
 
     name = "registry.gitlab.com"
 
@@ -30,15 +30,15 @@ class GitLab(Imitation):
         return [self.bearer(repository, "/jwt/auth", "container_registry")]
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """Manifests are in the storage too."""
+        """Redirect manifests to the storage too."""
         return self.redirect(digest, f"/dependency-proxy/{digest}?Expires=1766080000&KeyName=cdn&Signature=qV4_Tivo=")
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A signature that ends with an equals sign."""
+        """Redirect to a URL whose signature ends with an equals sign."""
         return self.redirect(digest, f"/gitlab/docker/{digest}?Expires=1766080000&KeyName=cdn&Signature=qV4_Tivo=")
 
     async def stored(self, request: web.Request, data: bytes) -> web.Response:
-        """Links are for GET."""
+        """Refuse a HEAD, because the URLs are signed for GET."""
         if request.method == "HEAD":
             return web.Response(status=403, text="<Error><Code>SignatureDoesNotMatch</Code></Error>")
         media_type = manifest_media_type(data)

@@ -1,6 +1,6 @@
-"""Google's Artifact Registry: blobs behind a redirect that is relative, and stays on the same host.
+"""Imitates Google's Artifact Registry, which serves blobs through a relative redirect on the same host.
 
-Seen in: reports to sonatype/nexus-public and ahmetb/serverless-registry-proxy.
+Sources: reports to sonatype/nexus-public and ahmetb/serverless-registry-proxy.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class Google(Imitation):
     name = "europe-north1-docker.pkg.dev"
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """The token server is below `/v2/`, and its service is not named."""
+        """Name a token server under `/v2/`, with an empty service."""
         return [f'Bearer realm="{self.url}/v2/token",service="",scope="repository:{repository}:pull"']
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """302, with a path of a thousand characters."""
+        """Redirect with 302 to a relative path of a thousand characters."""
         path = f"/artifacts-downloads/namespaces/project/repositories/images/downloads/{digest.hex}{'Ab-_' * 250}"
         response = self.redirect(digest, path, 302)
         response.headers["Location"] = path

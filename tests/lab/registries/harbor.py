@@ -1,6 +1,6 @@
-"""Harbor: a proxy project whose HEAD of a manifest lacks the type, and which gives a page where there is no API.
+"""Imitates a Harbor proxy project, which responds to a HEAD of a manifest without a media type.
 
-Seen in: reports to goharbor/harbor.
+Sources: reports to goharbor/harbor.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ class Harbor(Imitation):
     private = True
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """Tokens, at a service beside the registry."""
+        """Name Harbor's separate token service."""
         return [self.bearer(repository, "/service/token", "harbor-registry")]
 
     def headers(self) -> Mapping[str, str]:
-        """A session that no client wants."""
+        """Set a session cookie, which clients have no use for."""
         return {"Set-Cookie": "sid=0123456789abcdef; Path=/; HttpOnly", "X-Request-Id": "0123"}
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """What was not fetched by GET yet has no type."""
+        """Omit the media type from a HEAD, as Harbor does for a manifest that no GET has fetched yet."""
         if request.method == "HEAD":
             return web.Response(headers={"Docker-Content-Digest": str(digest), "Content-Type": ""})
         return await super().manifest(request, data, digest)

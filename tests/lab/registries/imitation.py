@@ -1,7 +1,8 @@
-"""What all imitations share: images, a server for the API, and one for the storage that some lead to.
+"""The base class of the registry imitations: it stores images, and runs an API server and a blob storage server.
 
-An imitation answers pulls as one product does where that differs from the specification or from the others. It is not
-that product: a real one can differ from it, and changes. What a kind does is in its own module, with where it was seen.
+An imitation reproduces the ways in which one product differs from the specification or from other products. The real
+product may behave differently, and changes over time. Each product's module lists its quirks and where they were
+reported.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 USER, PASSWORD = "alice", "correct horse"
-"""Who may use the private ones."""
+"""The credentials that the private imitations accept."""
 
 OCTETS = "application/octet-stream"
 
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """A request and what was sent back; `body_bytes` are those of the answer."""
+    """One request and its response. `body_bytes` is the size of the response body."""
 
     method: str
     path: str
@@ -37,13 +38,14 @@ class Exchange:
 
 
 class Imitation:
-    """One kind of registry, at `url`; its storage is at `storage_url`. Used inside `async with`.
+    """An imitated registry at `url`, with its blob storage at `storage_url`. Use it with `async with`.
 
-    A kind overrides what it does in its own way. Paths are compared byte for byte, as they came.
+    A subclass overrides the methods in which its product differs. Signed URLs are compared byte for byte, without
+    decoding.
     """
 
     name: ClassVar[str]
-    """What images call it."""
+    """The registry's name in image references."""
     private: ClassVar[bool] = False
     """Whether only `USER` may pull."""
 
@@ -63,7 +65,7 @@ class Imitation:
         for answer, place in ((self._answer, port), (self._answer_storage, storage_port)):
             app = web.Application()
             app.router.add_route("*", "/{path:.*}", answer)
-            # Long tokens make long lines: as much as real ones take.
+            # Long tokens make long request lines and headers, so accept as much as real servers do.
             runner = web.AppRunner(app, access_log=None, shutdown_timeout=1, max_line_size=65536, max_field_size=65536)
             await runner.setup()
             self._stack.push_async_callback(runner.cleanup)
@@ -78,63 +80,67 @@ class Imitation:
         await self._stack.aclose()
 
     def add(self, layout: Path, repository: str, tag: str, root: Digest) -> None:
-        """Have what is in an OCI image layout, and call one of its manifests so."""
+        """Add all objects of an OCI image layout, and point the tag at the manifest `root`."""
         for file in layout.glob("blobs/*/*"):
             self._objects[Digest(file.parent.name, file.name)] = file.read_bytes()
         self._tags[repository, tag] = root
 
     def bytes_sent(self, digests: Sequence[Digest] = ()) -> int:
-        """How many bytes of these objects (none named: of everything) went out, from the storage too."""
+        """Return the bytes that the API and the storage sent for these objects, or by default in total."""
         names = {str(digest) for digest in digests}
         return sum(each.body_bytes for each in self.exchanges if not names or each.path.rpartition("/")[2] in names)
 
-    # What kinds differ in.
+    # Methods for subclasses to override.
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """The `WWW-Authenticate` headers for whoever has to say who asks; none: anybody may pull."""
+        """Return the `WWW-Authenticate` headers for an unauthenticated client. With none, no authentication is
+        needed.
+        """
         return []
 
     def headers(self) -> Mapping[str, str]:
-        """What it adds to each answer."""
+        """Return headers to add to every API response."""
         return {}
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """The answer for a manifest that is there."""
+        """Respond to a request for an existing manifest."""
         media_type = manifest_media_type(data) or OCTETS
         return whole(request, data, {"Content-Type": media_type, "Docker-Content-Digest": str(digest)})
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """The answer for a blob that is there."""
+        """Respond to a request for an existing blob."""
         return part(request, data, {"Docker-Content-Digest": str(digest)})
 
     async def stored(self, request: web.Request, data: bytes) -> web.Response:
-        """What the storage answers where a link leads."""
+        """Respond to a request for a signed storage URL."""
         return part(request, data)
 
     def unknown(self, request: web.Request) -> web.Response:
-        """The answer for what is not there."""
+        """Respond to a request for an object that does not exist."""
         return refusal(404, "MANIFEST_UNKNOWN")
 
-    # What they use.
+    # Helpers for subclasses.
 
     def bearer(self, repository: str, path: str = "/token", service: str = "") -> str:
-        """A usual challenge for a token."""
+        """Return a standard Bearer challenge."""
         return f'Bearer realm="{self.url}{path}",service="{service or self.name}",scope="repository:{repository}:pull"'
 
     def redirect(self, digest: Digest, link: str, status: int = 307) -> web.Response:
-        """Lead to `link` (a path with its query), which is signed: it counts only as it is written here."""
+        """Redirect to `link`, a path and query in the storage. Like a signed URL, it works only if it is not
+        altered.
+        """
         self._links[link] = digest
         place = self.storage_url + link
         return web.Response(status=status, headers={"Location": place})
 
     def admits(self, authorization: str) -> bool:
-        """Whether these credentials are some that it gave, or the password."""
+        """Return whether the header has a token that this registry issued, or the right password."""
         scheme, _, value = authorization.partition(" ")
         password = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
         return value in self._tokens if scheme.lower() == "bearer" else value == password
 
     def authorized(self, request: web.Request, repository: str) -> bool:
-        """Whether a request may have something of the repository."""
+        """Return whether a request may read from the repository."""
         if not self.challenges(repository):
             return True
         return self.admits(request.headers.get("Authorization", ""))
@@ -142,7 +148,7 @@ class Imitation:
     async def _answer(self, request: web.Request) -> web.Response:
         response = await self._respond(request)
         response.headers.update(self.headers())
-        self._note(request, response)
+        self._record(request, response)
         return response
 
     async def _respond(self, request: web.Request) -> web.Response:
@@ -162,14 +168,14 @@ class Imitation:
         return await answer(request, self._objects[digest], digest)
 
     def challenge(self, repository: str) -> web.Response:
-        """The answer for whoever has to say who asks."""
+        """Return the 401 response for an unauthenticated client."""
         response = refusal(401, "UNAUTHORIZED")
         for header in self.challenges(repository):
             response.headers.add("WWW-Authenticate", header)
         return response
 
     async def _other(self, request: web.Request) -> web.Response:
-        """Tokens, and links that lead to the registry itself."""
+        """Serve token requests, and redirects that point at the registry itself."""
         if (digest := self._links.get(request.raw_path)) is not None:
             return await self.stored(request, self._objects[digest])
         if request.path.endswith(("/token", "/auth")):
@@ -179,8 +185,8 @@ class Imitation:
     async def _token(self, request: web.Request) -> web.Response:
         form = await request.post()
         scheme, _, value = request.headers.get("Authorization", "").partition(" ")
-        said = (form.get("username"), form.get("password"))
-        if self.private and said != (USER, PASSWORD) and not (scheme and self.admits(f"Basic {value}")):
+        credentials = (form.get("username"), form.get("password"))
+        if self.private and credentials != (USER, PASSWORD) and not (scheme and self.admits(f"Basic {value}")):
             return refusal(401, "UNAUTHORIZED")
         token = secrets.token_urlsafe(16)
         self._tokens.add(token)
@@ -192,22 +198,22 @@ class Imitation:
             response = web.Response(status=403, text="<Error><Code>SignatureDoesNotMatch</Code></Error>")
         else:
             response = await self.stored(request, self._objects[digest])
-        self._note(request, response)
+        self._record(request, response)
         return response
 
-    def _note(self, request: web.Request, response: web.Response) -> None:
+    def _record(self, request: web.Request, response: web.Response) -> None:
         digest = self._links.get(request.raw_path)
         sent = 0 if request.method == "HEAD" or not isinstance(response.body, bytes) else len(response.body)
         self.exchanges.append(Exchange(request.method, f"/{digest}" if digest else request.path, response.status, sent))
 
 
 def whole(request: web.Request, data: bytes, headers: Mapping[str, str]) -> web.Response:
-    """All of an object, whatever part was asked for."""
+    """Respond with the whole object, ignoring any `Range` header."""
     return web.Response(body=data, headers=headers)
 
 
 def part(request: web.Request, data: bytes, headers: Mapping[str, str] | None = None) -> web.Response:
-    """As much of an object as was asked for."""
+    """Respond with the requested range of an object, or with all of it if there is no range."""
     headers = {"Content-Type": OCTETS, **(headers or {})}
     wanted = ByteRange.parse(request.headers.get("Range"))
     if wanted is None:
@@ -220,5 +226,5 @@ def part(request: web.Request, data: bytes, headers: Mapping[str, str] | None = 
 
 
 def refusal(status: int, code: str) -> web.Response:
-    """An error as the specification has it."""
+    """Return an error response in the format of the OCI specification."""
     return web.json_response({"errors": [{"code": code, "message": code.lower()}]}, status=status)

@@ -1,6 +1,6 @@
-"""Nexus: a challenge without a scope, and blobs that always come whole.
+"""Imitates Nexus: its challenge has no scope, and it ignores `Range` for blobs.
 
-Seen in: reports to sonatype/nexus-public.
+Sources: reports to sonatype/nexus-public.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Nexus(Imitation):
-    """`nexus.corp.example`, which lets anybody pull who has a token."""
+    """`nexus.corp.example`, where any client with a token may pull."""
 
     name = "nexus.corp.example"
 
@@ -27,7 +27,7 @@ class Nexus(Imitation):
         return [f'Bearer realm="{self.url}/v2/token",service="{self.url}/v2/token"']
 
     def headers(self) -> Mapping[str, str]:
-        """What its web pages need."""
+        """Add the headers that Nexus sends for its web pages."""
         return {"Server": "Nexus/3.80.0-06 (COMMUNITY)", "Content-Security-Policy": "sandbox allow-forms"}
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:

@@ -1,6 +1,6 @@
-"""Turns any imitation into a private registry with projects, behind the things that companies put in front of one.
+"""Adds private projects to any imitation, along with the login gateways that companies put in front of a registry.
 
-Like many registries, it does not check what a manifest lists.
+Like many registries, it does not check the objects that a manifest lists.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ PAGE = b"<html>Sign in with your company account</html>"
 PROMPT = b'{"message": "sign in"}'
 
 
-def _redirect(place: str) -> web.Response:
-    return web.Response(status=302, headers={"Location": place})
+def _redirect(location: str) -> web.Response:
+    return web.Response(status=302, headers={"Location": location})
 
 
 ANSWERS_TO_STRANGERS: Mapping[str, Callable[[web.Request], web.Response]] = {
@@ -40,7 +40,10 @@ ANSWERS_TO_STRANGERS: Mapping[str, Callable[[web.Request], web.Response]] = {
 
 
 class Projects(Imitation):
-    """Each repository has one reader, and only its own objects. Everyone else gets the answer `to_strangers`."""
+    """Each repository has one authorized reader, and serves only its own objects.
+
+    Any other client gets the response that `to_strangers` selects from `ANSWERS_TO_STRANGERS`.
+    """
 
     private = True
 
@@ -61,7 +64,7 @@ class Projects(Imitation):
         return digest
 
     def authorized(self, request: web.Request, repository: str) -> bool:
-        """Strangers were turned away before."""
+        """Always true, because `_respond` has already rejected unauthorized clients."""
         return True
 
     async def _respond(self, request: web.Request) -> web.Response:
@@ -77,5 +80,5 @@ class Projects(Imitation):
 
 
 def with_projects(kind: type[Imitation]) -> type[Projects]:
-    """The same kind of registry, with projects."""
+    """Return a subclass of the imitation `kind` that has private projects."""
     return type(kind.__name__, (Projects, kind), {})

@@ -1,8 +1,8 @@
-"""Pulp: blobs and manifests at a content server, whose links carry a signature that is compared as it is written.
+"""Imitates Pulp, which redirects to a content server whose signed URLs are compared without decoding.
 
 The S3 storage behind it refuses a HEAD.
 
-Seen in: reports to pulp/pulp_container.
+Sources: reports to pulp/pulp_container.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class Pulp(Imitation):
     name = "pulp.corp.example"
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """Tokens are at a path with a slash at its end in some versions; here without."""
+        """Name a token path without a trailing slash. Some Pulp versions add one."""
         return [self.bearer(repository)]
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A colon in the path stays one, and one in the query stays encoded."""
+        """Redirect to a URL with a plain colon in the path and an encoded one in the query. Both must stay so."""
         token = f"validate_token=0123abcd%3A{digest.hex}"
         return self.redirect(digest, f"/pulp/container/team%27s/blobs/{digest}?expires=1766080000&{token}", 302)
 

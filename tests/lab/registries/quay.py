@@ -1,8 +1,8 @@
-"""Quay: a challenge whose scope is not quoted, and a CDN behind signed links.
+"""Imitates Quay: the scope in its challenge is not quoted, and a CDN serves blobs at signed URLs.
 
-What does not exist is answered as what is private is: who asks has to say who that is.
+A missing object gets 401, just like a private one.
 
-Seen in: what fluxcd/flux and quay/claircore do about it.
+Sources: workarounds in fluxcd/flux and quay/claircore.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Quay(Imitation):
     name = "quay.io"
 
     def challenges(self, repository: str) -> Sequence[str]:
-        """The scope stands without quotation marks."""
+        """Send the scope without quotation marks."""
         return [f'Bearer realm="{self.url}/v2/auth",service="quay.io",scope=repository:{repository}:pull']
 
     def authorized(self, request: web.Request, repository: str) -> bool:
@@ -33,7 +33,7 @@ class Quay(Imitation):
         return request.path == "/v2/" or any(repository == known for known, _ in self._tags)
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """A link with a tilde and a slash in its signature."""
+        """Redirect to a URL with a tilde and a slash in its signature."""
         place = f"/quayio-production-s3/sha256/{digest.hex[:2]}/{digest.hex}"
         return self.redirect(digest, f"{place}?X-Amz-SignedHeaders=host&username&Signature=Ab~c%2Fd%7E__", 302)
 

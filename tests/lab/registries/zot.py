@@ -1,8 +1,8 @@
-"""zot: fetches what it does not have while the client waits, and answers without a length in the meantime.
+"""Imitates zot as a pull-through cache, which fetches a missing image while the client waits.
 
 Several ranges in one request are an error.
 
-Seen in: reports to project-zot/zot.
+Sources: reports to project-zot/zot.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class Zot(Imitation):
         self._fetched: set[Digest] = set()
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """The first who asks waits until the image is there."""
+        """Delay the first request for a manifest, as if the image were being fetched."""
         if digest not in self._fetched:
             await asyncio.sleep(FETCHING_S)
             self._fetched.add(digest)
         return await super().manifest(request, data, digest)
 
     async def blob(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
-        """One range at a time."""
+        """Reject a request for more than one range."""
         if "," in request.headers.get("Range", ""):
             return refusal(416, "RANGE_INVALID")
         return await super().blob(request, data, digest)
