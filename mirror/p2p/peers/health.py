@@ -185,6 +185,7 @@ class Health:
         self.timing = timing
         self.rates = Rates()
         self._lags: deque[tuple[float, float]] = deque()  # when, and how many seconds
+        self._lag_s = 0.0  # their sum
         self._down: dict[str, _Down] = {}
         self._silent_since: dict[str, float] = {}
         self._avoided: dict[str, tuple[float, str]] = {}  # until when, and why
@@ -208,13 +209,17 @@ class Health:
         """A timer of this agent fired `late_s` late."""
         if late_s > self.timing.lag_s_min:
             self._lags.append((now, late_s - self.timing.lag_s_min))
+            self._lag_s += self._lags[-1][1]
+        self._forget_lags(now)
+
+    def _forget_lags(self, now: float) -> None:
         while self._lags and self._lags[0][0] <= now - self.timing.lag_memory_s:
-            self._lags.popleft()
+            self._lag_s -= self._lags.popleft()[1]
 
     def allowance_s(self, now: float) -> float:
         """How much to add to a deadline for a peer. It is 0 on an agent that keeps up."""
-        lag_s = sum(seconds for at, seconds in self._lags if at > now - self.timing.lag_memory_s)
-        return min(self.timing.lag_factor * max(0.0, lag_s - self.timing.pause_s), self.timing.allowance_s_max)
+        self._forget_lags(now)
+        return min(self.timing.lag_factor * max(0.0, self._lag_s - self.timing.pause_s), self.timing.allowance_s_max)
 
     def is_lagging(self, now: float) -> bool:
         """Whether this agent lags so much that the rates it measures say nothing about its peers."""

@@ -120,12 +120,12 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
                 await all_met(agents)
             await all_see(agents, [layer], "n1", "n2", only=False)  # before the next of them goes
         await asyncio.sleep(UPDATED_S)
+        await until(lambda: any("comes in pieces" in agent.process.log() for agent in agents), 120)  # two pulls overlap
         updated.set()
 
     await asyncio.gather(update(), *map(pull, pulling))
     assert pulls >= len(nodes)
     assert copies(registry, image) == 0
-    assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
 async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab: Lab, tmp_path: Path) -> None:
