@@ -1,6 +1,7 @@
-"""What a runtime may rely on, whoever gives the content: one suite for every source behind the same HTTP edge.
+"""The HTTP behaviour that a runtime may rely on, whichever source has the content.
 
-Each case runs against a registry in front of the store itself, of a peer that has it, and of an upstream that has it.
+Each test runs three times against the agent's registry API: with the content in its own store, at a peer, and at the
+upstream registry.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def encoded(document: dict[str, object]) -> bytes:
 
 
 def by_sha512(layout: Path, digest: Digest) -> Digest:
-    """The other name of an object."""
+    """Return the sha512 digest of an object in the layout."""
     return Digest.of((layout / "blobs/sha256" / digest.hex).read_bytes(), "sha512")
 
 
@@ -120,8 +121,8 @@ async def face(
     metrics = Metrics()
     ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time)
     async with AsyncExitStack() as stack:
-        door = Middleware(PeerMacMiddleware, observer=metrics.face("peer"), mac=MAC, me=lambda: TARGET)
-        peer_url = await stack.enter_async_context(serving(create_registry(full, metrics.face("peer"), [door])))
+        middleware = Middleware(PeerMacMiddleware, observer=metrics.face("peer"), mac=MAC, me=lambda: TARGET)
+        peer_url = await stack.enter_async_context(serving(create_registry(full, metrics.face("peer"), [middleware])))
         upstream_url = await stack.enter_async_context(
             serving(create_registry(full, metrics.face("upstream"), itself=REGISTRY))
         )
@@ -161,7 +162,7 @@ async def test_a_manifest_is_found_by_tag_and_by_digest(face: Face) -> None:
 
 
 @pytest.mark.parametrize(("number", "document"), [*enumerate(MANIFESTS)])
-async def test_a_manifest_of_every_kind_comes_as_what_it_is(
+async def test_every_kind_of_manifest_is_served_with_its_own_media_type(
     face: Face, number: int, document: dict[str, object]
 ) -> None:
     data = encoded(document)
@@ -174,7 +175,7 @@ async def test_a_manifest_of_every_kind_comes_as_what_it_is(
                 assert response.headers["Content-Length"] == str(len(data))
                 assert await response.read() == body
     async with face.request("GET", f"{NAME}/blobs/{Digest.of(data)}") as response:
-        assert response.status == 200, "whoever asks for it as a blob gets its bytes"
+        assert response.status == 200, "a manifest can also be fetched as a blob"
         assert await response.read() == data
 
 
@@ -193,14 +194,15 @@ async def test_objects_are_found_by_sha512_too(face: Face) -> None:
             assert (part.status, await part.read()) == (206, data[100:])
 
 
-@pytest.mark.parametrize("face", ["peer", "upstream"], indirect=True)  # the own store verified what it has
-async def test_bytes_that_a_sha512_does_not_stand_for_are_not_passed_on(face: Face) -> None:
+# the local store is trusted to have verified its content
+@pytest.mark.parametrize("face", ["peer", "upstream"], indirect=True)
+async def test_bytes_that_do_not_match_their_sha512_are_not_served(face: Face) -> None:
     async with face.request("GET", f"{NAME}/blobs/{SPOILED}") as response:
         assert response.status in {404, 503}
         assert b"other bytes" not in await response.read()
 
 
-async def test_a_blob_is_given_whole(face: Face) -> None:
+async def test_a_whole_blob_is_served(face: Face) -> None:
     for digest, size in face.layers:
         async with face.request("GET", f"{NAME}/blobs/{digest}") as response:
             data = await response.read()
@@ -212,7 +214,7 @@ async def test_a_blob_is_given_whole(face: Face) -> None:
         assert "Content-Encoding" not in response.headers
 
 
-async def test_a_head_of_a_blob_tells_its_size(face: Face) -> None:
+async def test_a_head_of_a_blob_returns_its_size(face: Face) -> None:
     digest, size = face.layers[1]
     async with face.request("HEAD", f"{NAME}/blobs/{digest}") as response:
         assert response.status == 200
@@ -220,7 +222,7 @@ async def test_a_head_of_a_blob_tells_its_size(face: Face) -> None:
         assert response.headers["Accept-Ranges"] == "bytes"
 
 
-async def test_a_range_of_a_blob_is_given(face: Face) -> None:
+async def test_a_range_of_a_blob_is_served(face: Face) -> None:
     for digest, size in face.layers:
         async with face.request("GET", f"{NAME}/blobs/{digest}") as response:
             whole = await response.read()
@@ -234,11 +236,11 @@ async def test_a_range_of_a_blob_is_given(face: Face) -> None:
             async with face.request("GET", f"{NAME}/blobs/{digest}", Range=header) as response:
                 part = await response.read()
             assert part == whole[positions.start : positions.stop], header
-            assert response.status == 206, "also for the whole: after a 200 containerd asks for no parts in parallel"
+            assert response.status == 206, "also for the full range: after a 200 containerd requests no parallel ranges"
             assert response.headers["Content-Range"] == f"bytes {positions.start}-{positions.stop - 1}/{size}"
 
 
-async def test_a_range_is_given_only_if_the_client_has_a_part_of_the_same_object(face: Face) -> None:
+async def test_if_range_returns_the_range_only_for_a_matching_etag(face: Face) -> None:
     digest, size = face.layers[0]
     for condition, length in [
         (f'"{digest}"', 10),
@@ -251,7 +253,7 @@ async def test_a_range_is_given_only_if_the_client_has_a_part_of_the_same_object
             assert len(await response.read()) == length
 
 
-async def test_a_range_of_a_manifest_is_given(face: Face) -> None:
+async def test_a_range_of_a_manifest_is_served(face: Face) -> None:
     async with face.request("GET", f"{NAME}/manifests/{face.manifest}", Range="bytes=10-") as response:
         assert response.status == 206
         assert response.headers["Content-Range"].startswith("bytes 10-")
@@ -265,14 +267,14 @@ async def test_a_range_beyond_the_end_is_not_satisfiable(face: Face) -> None:
 
 
 @pytest.mark.parametrize("header", ["bytes=9-3", "bytes=a-b", "lines=1-2", "bytes=1-2,4-5"])
-async def test_a_range_that_makes_no_sense_is_ignored(face: Face, header: str) -> None:
+async def test_an_invalid_or_multiple_range_is_ignored(face: Face, header: str) -> None:
     digest, size = face.layers[0]
     async with face.request("GET", f"{NAME}/blobs/{digest}", Range=header) as response:
         assert response.status == 200
         assert len(await response.read()) == size
 
 
-async def test_what_nobody_has_is_unknown(face: Face) -> None:
+async def test_a_missing_object_gets_404_with_the_oci_error_code(face: Face) -> None:
     missing = Digest.of(b"nobody has this")
     for kind, code in (("blobs", "BLOB_UNKNOWN"), ("manifests", "MANIFEST_UNKNOWN")):
         async with face.request("GET", f"{NAME}/{kind}/{missing}") as response:
@@ -294,21 +296,21 @@ async def test_what_nobody_has_is_unknown(face: Face) -> None:
         ("_catalog", 404, "NAME_UNKNOWN"),
     ],
 )
-async def test_a_wrong_path_gets_ocis_error(face: Face, path: str, status: int, code: str) -> None:
+async def test_an_invalid_path_gets_an_oci_error(face: Face, path: str, status: int, code: str) -> None:
     async with face.session.get(URL(f"{face.url}/v2/{path}?ns={REGISTRY}", encoded=True)) as response:
         assert response.status == status
         assert (await response.json())["errors"][0]["code"] == code
 
 
 @pytest.mark.parametrize("registry", ["", "a/b", "http://a", "a b", "..", "x" * 300])
-async def test_a_wrong_registry_gets_ocis_error(face: Face, registry: str) -> None:
+async def test_an_invalid_registry_name_gets_an_oci_error(face: Face, registry: str) -> None:
     url = f"{face.url}/v2/{NAME}/manifests/v1"
     async with face.session.get(url, params={"ns": registry}) as response:
         assert response.status == 400
         assert (await response.json())["errors"][0]["code"] == "NAME_INVALID"
 
 
-async def test_a_request_that_names_no_registry_is_told_how(face: Face) -> None:
+async def test_a_request_without_a_registry_gets_an_error_that_mentions_ns(face: Face) -> None:
     async with face.session.get(f"{face.url}/v2/{NAME}/manifests/v1") as response:
         assert response.status == 404
         assert "ns=" in (await response.json())["errors"][0]["message"]
@@ -340,7 +342,7 @@ async def test_a_push_or_a_deletion_is_unsupported(face: Face, method: str, path
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize("condition", ['"{}"', 'W/"{}"', '"sha256:0", "{}"', "*"])
-async def test_a_client_that_has_the_object_already_is_told_so(face: Face, method: str, condition: str) -> None:
+async def test_a_matching_if_none_match_gets_304(face: Face, method: str, condition: str) -> None:
     layer, _ = face.layers[1]
     for path, digest in (
         (f"{NAME}/manifests/{face.manifest}", face.manifest),
@@ -354,7 +356,7 @@ async def test_a_client_that_has_the_object_already_is_told_so(face: Face, metho
             assert await response.read() == b""
 
 
-async def test_a_client_that_has_another_object_gets_this_one(face: Face) -> None:
+async def test_if_none_match_for_another_object_gets_the_normal_response(face: Face) -> None:
     layer, size = face.layers[0]
     async with face.request("GET", f"{NAME}/blobs/{layer}", **{"If-None-Match": f'"{face.manifest}"'}) as response:
         assert response.status == 200

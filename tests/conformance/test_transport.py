@@ -196,7 +196,7 @@ async def test_a_subscription_without_a_handshake_is_not_reported_as_connected(e
         listener.transport.link("mute", Address(HOST, mute.getsockname()[1]))
         listener.transport.link("nobody", Address(HOST, 1))
         await asyncio.sleep(0.5)
-        assert not {"+mute", "+nobody"} & set(listener.events), "to be accepted by a port is not to be heard"
+        assert not {"+mute", "+nobody"} & set(listener.events), "an accepted TCP connection is not yet a subscription"
 
 
 async def test_a_subscriber_that_does_not_read_does_not_block_the_others(end: Callable[..., End]) -> None:

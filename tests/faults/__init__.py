@@ -1,5 +1,5 @@
-"""Fault injection: one call of the agent to the kernel fails at a time, and no pull may suffer more than a detour.
+"""Fault injection: the agent's system calls fail one at a time, and the worst result may be a fallback to the registry.
 
-`injection` makes calls fail, `scene` has agents that pull from each other, `pulls` the ways of pulling; `suite`
-tries them.
+`injection` makes calls fail, `scene` runs agents that pull from each other, and `pulls` lists the ways to pull. `suite`
+combines them.
 """

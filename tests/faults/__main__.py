@@ -1,4 +1,4 @@
-"""Runs the suite and says what it covers.
+"""Runs the fault injection suite and reports which call sites it covered.
 
 python -m tests.faults [--seed N] [--way PART-OF-A-NAME] [--site PART-OF-A-NAME] [--tries N]
 """
@@ -17,8 +17,8 @@ if __name__ == "__main__":
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--way", default="", help="only pulls with this in their name")
     parser.add_argument("--site", default="", help="only faults at sites with this in their name")
-    parser.add_argument("--tries", type=int, default=TRIES, help="for each error of each site")
-    parser.add_argument("--log", action="store_true", help="what the agents say")
+    parser.add_argument("--tries", type=int, default=TRIES, help="pulls for each error at each call site")
+    parser.add_argument("--log", action="store_true", help="show the agents' logs")
     options = parser.parse_args()
     if not options.log:
         logging.disable()

@@ -1,7 +1,7 @@
-"""Makes one call of the product fail, in the way in which the kernel (or Python) really fails it.
+"""Makes one system call of the agent fail, in the way that the kernel or Python would fail it.
 
-A *call site* is a place in `mirror/` that asks the kernel or a thread pool for something, itself or through a library.
-`Injection` stands between: it notes which sites are reached, and lets the n-th call of one of them fail.
+A *call site* is a line in `mirror/` that calls the kernel or a thread pool, directly or through a library. `Injection`
+wraps those calls. It records which sites are reached, and fails the n-th call at one of them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ THREAD = "can't start new thread"
 
 
 class Site(NamedTuple):
-    """Where in the product which call is made; the line is 0 for work that a pool's thread does without more of it."""
+    """A call, and the line of the agent that makes it. The line is 0 for a call in a pool thread with no agent
+    frame.
+    """
 
     call: str
     file: str
@@ -43,7 +45,7 @@ class Site(NamedTuple):
 
 @dataclass
 class Fault:
-    """The n-th call at a site (from 1 on) fails with an errno, or with one of the words above."""
+    """Fails the `nth` call at a site (counting from 1) with an errno, or with `SHORT`, `MEMORY` or `THREAD`."""
 
     site: Site
     error: int | str
@@ -56,7 +58,7 @@ class Fault:
 
 
 def fail(error):
-    """Raise what Python raises for it."""
+    """Raise the exception that Python raises for this error."""
     if error == MEMORY:
         raise MemoryError
     if error == THREAD:
@@ -89,13 +91,13 @@ ERRORS = {
     "fsync": (errno.EIO, errno.ENOSPC),
     "submit": (THREAD, MEMORY),
 }
-"""What each call is made to fail with."""
+"""The errors to inject into each call."""
 COUNT_AT = {"pread": 1, "sendfile": 3, "splice": 2, "recv": 0, "recv_into": 1}
-"""Which argument says how many bytes; of bytes to write, half are passed on."""
+"""The position of each call's byte count argument. Calls that take the bytes to write get half of them instead."""
 
 
 class Injection:
-    """Within its `with`, notes the calls of the product in `reached`; `arm` lets one of them fail."""
+    """A context manager that counts the agent's calls in `reached`. `arm` makes one of them fail."""
 
     def __init__(self):
         self.reached: Counter[Site] = Counter()
@@ -105,12 +107,12 @@ class Injection:
         self._undo = []
 
     def arm(self, fault):
-        """From now on, let this happen once."""
+        """Inject this fault once, counting calls from now."""
         with self._lock:
             self._fault, self._left = fault, fault.nth
 
     def disarm(self):
-        """Let nothing happen any more."""
+        """Cancel the pending fault."""
         with self._lock:
             self._fault = None
 
@@ -123,7 +125,7 @@ class Injection:
         self._wrap(fcntl, "fcntl", "fcntl")
         for name in ("recv", "recv_into", "send", "connect"):
             self._wrap(socket.socket, name, name)
-        self._wrap(socket.socket, "__init__", "socket", fails_if=asks_the_kernel)
+        self._wrap(socket.socket, "__init__", "socket", fails_if=creates_a_socket)
         self._wrap(concurrent.futures.ThreadPoolExecutor, "submit", "submit")
         return self
 
@@ -135,12 +137,13 @@ class Injection:
         real = getattr(owner, name)
 
         def wrapper(*arguments, **named):
-            error = self._noted(call) if fails_if(*arguments, **named) else None
+            error = self._record_call(call) if fails_if(*arguments, **named) else None
             if error is None:
                 result = real(*arguments, **named)
                 if call == "dup":
                     with suppress(OSError):  # a connection has no position
-                        os.lseek(result, 0, os.SEEK_SET)  # as whoever has one may do: it shares the file's position
+                        # a duplicate shares the file offset, so any user of it may move that
+                        os.lseek(result, 0, os.SEEK_SET)
                 return result
             return self._failed(call, error, real, arguments, named)
 
@@ -151,13 +154,13 @@ class Injection:
         setattr(owner, name, wrapper)
 
     def _failed(self, call, error, real, arguments, named):
-        if error == THREAD:  # as Python has it: the work is in the queue already, and another thread will do it
+        if error == THREAD:  # as in Python, the work is already queued, and another thread will run it
             real(*arguments, **named)
         if error == SHORT:
             return real(*shortened(call, arguments), **named)
         return fail(error)
 
-    def _noted(self, call):
+    def _record_call(self, call):
         site = find_site(call)
         if site is None:
             return None
@@ -173,13 +176,13 @@ class Injection:
             return fault.error
 
 
-def asks_the_kernel(_socket, _family=-1, _kind=-1, _protocol=-1, fileno=None):
-    """Whether a socket object is made for a new socket, and not for a descriptor that is there."""
+def creates_a_socket(_socket, _family=-1, _kind=-1, _protocol=-1, fileno=None):
+    """Return whether the socket object creates a new socket, rather than wrapping an existing descriptor."""
     return fileno is None
 
 
 def shortened(call, arguments):
-    """The arguments of a call that moves fewer bytes than it could."""
+    """Return the call's arguments, changed so that it moves half as many bytes."""
     arguments = list(arguments)
     if call in {"recv", "recv_into", "send"}:
         connection, *arguments = arguments
@@ -193,12 +196,12 @@ def shortened(call, arguments):
         return [arguments[0][: max(1, len(arguments[0]) // 2)], *arguments[1:]]
     if call == "pwrite":
         return [arguments[0], arguments[1][: max(1, len(arguments[1]) // 2)], *arguments[2:]]
-    place = COUNT_AT[call]
-    return [*arguments[:place], max(1, arguments[place] // 2), *arguments[place + 1 :]]
+    position = COUNT_AT[call]
+    return [*arguments[:position], max(1, arguments[position] // 2), *arguments[position + 1 :]]
 
 
 def find_site(call):
-    """Where the product makes this call; None when somebody else does."""
+    """Return the agent's call site for the current call, or None if the call comes from other code."""
     frame: FrameType | None = sys._getframe(3)
     while frame is not None:
         file = frame.f_code.co_filename

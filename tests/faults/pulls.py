@@ -1,4 +1,4 @@
-"""The ways in which a blob is pulled, each of which has to bear any fault."""
+"""The ways to pull a blob. Each of them must survive any single fault."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from tests.eager_ranges import EAGER_RANGES
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
-"""Sizes: sent with the head of the answer; hashed before the first byte; streamed."""
+"""Sizes of a blob that is sent with the headers, one that is hashed before its first byte, and one that is streamed."""
 SLOW_BYTES = 120_000
 
 
 @dataclass(frozen=True)
 class Way:
-    """Pull a blob of some size: after `prepare`, `pull` is what a fault may hit."""
+    """One way to pull a blob of `size` bytes. `prepare` runs first, and faults are injected only during `pull`."""
 
     name: str
     size: int
     subject: str
-    """Whose pull it is."""
+    """The name of the agent that pulls."""
     prepare: Callable[[Scene, str], Awaitable[None]]
     pull: Callable[[Scene, Agent, str], Awaitable[None]]
 
 
 async def nothing(scene: Scene, path: str) -> None:
-    """Only the registry has it."""
+    """Prepare nothing, so that only the registry has the blob."""
 
 
 def held_by(name: str) -> Callable[[Scene, str], Awaitable[None]]:
-    """The store of one agent has it."""
+    """Put the blob into the store of the agent `name`."""
 
     async def prepare(scene: Scene, path: str) -> None:
         await scene.place(getattr(scene, name), path)
@@ -46,7 +46,7 @@ def held_by(name: str) -> Callable[[Scene, str], Awaitable[None]]:
 
 
 def forgotten_by(name: str) -> Callable[[Scene, str], Awaitable[None]]:
-    """The store of one agent has it, but it was not used for long: it has to be read from the disk."""
+    """Put the blob into the store of the agent `name`, outside the page cache and with an old access time."""
 
     async def prepare(scene: Scene, path: str) -> None:
         agent = getattr(scene, name)
@@ -61,34 +61,34 @@ def forgotten_by(name: str) -> Callable[[Scene, str], Awaitable[None]]:
 
 
 async def whole(scene: Scene, agent: Agent, path: str) -> None:
-    """One reader."""
+    """Pull with one reader."""
     await scene.pull(agent, path)
 
 
 async def touched(scene: Scene, agent: Agent, path: str) -> None:
-    """The file was opened to write, so it is looked at."""
+    """Open the blob's file for writing, which makes the agent check it again, and then pull."""
     os.close(os.open(agent.files / path.rpartition(":")[2], os.O_RDWR))
     await scene.pull(agent, path)
 
 
 async def several(scene: Scene, agent: Agent, path: str) -> None:
-    """Three readers at once."""
+    """Pull with three readers at once."""
     await asyncio.gather(*(scene.pull(agent, path) for _ in range(3)))
 
 
 async def together(scene: Scene, agent: Agent, path: str) -> None:
-    """Both nodes at once: one leads, the other follows."""
+    """Pull on both nodes at once, so that one leads and the other follows."""
     await asyncio.gather(*(scene.pull(each, path) for each in (agent, scene.keeper, scene.runtime)))
 
 
 async def slowly_together(scene: Scene, agent: Agent, path: str) -> None:
-    """The same while the beginning comes slowly: the follower reads a file that grows."""
+    """Pull on both nodes while the first bytes arrive slowly, so that the follower reads a growing file."""
     with patch.object(scene.registry, "slow_bytes", SLOW_BYTES), patch("mirror.p2p.transfers.transfer.GATHER_S", 0.05):
         await together(scene, agent, path)
 
 
 async def over_several_connections(scene: Scene, agent: Agent, path: str) -> None:
-    """Both nodes at once, while the leader downloads parallel ranges."""
+    """Pull on both nodes while the leader downloads parallel ranges."""
     with ExitStack() as stack:
         for name, value in (EAGER_RANGES | {"mirror.upstream.blob_url.RETRY_S": 0.01}).items():
             stack.enter_context(patch(name, value))
@@ -98,7 +98,7 @@ async def over_several_connections(scene: Scene, agent: Agent, path: str) -> Non
 
 
 async def half_ingested(scene: Scene, path: str) -> None:
-    """containerd's ingest file has the first half, and does not grow."""
+    """Put the first half of the blob into a containerd ingest file that does not grow."""
     ingest, data = scene.runtime.directory / "ingest" / "one", scene.registry.objects[path]
     ingest.mkdir(parents=True, exist_ok=True)
     (ingest / "ref").write_text(f"k8s.io/1/layer-{path.rpartition('/')[2]}")
@@ -107,7 +107,9 @@ async def half_ingested(scene: Scene, path: str) -> None:
 
 
 async def through_a_window(scene: Scene, agent: Agent, path: str) -> None:
-    """The window moves and then spills to the disk. A late reader gets the start from the ingest file."""
+    """Pull through a spool window that moves and then spills to disk. A late reader gets the start from the ingest
+    file.
+    """
     with (
         patch.multiple("mirror.p2p.transfers.single_flight", WINDOW_FROM_BYTES=2**20, MEMORY_FILE_BYTES=2**20),
         patch.multiple("mirror.p2p.transfers.spool", MEMORY_FILE_BYTES=2**20, MEMORY_PUNCH_BYTES=2**17),
@@ -119,7 +121,7 @@ async def through_a_window(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def by_tag(scene: Scene, agent: Agent, path: str) -> None:
-    """A runtime asks what a tag means, and the manifest and the blob are fetched before it asks for them."""
+    """Resolve a tag as a runtime does, so that the agent fetches the manifest and the blob early. Then pull both."""
     image, tag = scene.registry.put_image(path), f"manifests/v{scene.number}"
     scene.registry.objects[tag] = scene.registry.objects[image]
     await ask(agent.port, tag, read_bytes=0, client="containerd/2.1.9", method="HEAD")
@@ -129,7 +131,7 @@ async def by_tag(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def as_images(scene: Scene, agent: Agent, path: str) -> None:
-    """Both nodes at once, which know how large it is: it comes in pieces to whoever follows."""
+    """Pull on both nodes after they learned the blob's size from a manifest. The follower gets it in pieces."""
     image = scene.registry.put_image(path)
     for each in (scene.keeper, scene.runtime):
         await scene.pull(each, image)
@@ -138,20 +140,20 @@ async def as_images(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def as_image(scene: Scene, agent: Agent, path: str) -> None:
-    """One node, which knows how large it is: it comes in pieces from whoever has it."""
+    """Pull on one node that knows the blob's size, so that it gets the blob in pieces from a holder."""
     await scene.pull(agent, scene.registry.put_image(path))
     with patch.object(Gaps, "wanted", True):
         await scene.pull(agent, path)
 
 
 async def as_image_alone(scene: Scene, agent: Agent, path: str) -> None:
-    """One node, which knows how large it is, while nobody else wants it."""
+    """Pull on one node that knows the blob's size, while no other node wants the blob."""
     await scene.pull(agent, scene.registry.put_image(path))
     await scene.pull(agent, path)
 
 
 async def followed(scene: Scene, agent: Agent, path: str) -> None:
-    """The only reader of a blob, until another node asks for it: then it goes on from a transfer."""
+    """Pull as the only reader until another node requests the blob, which moves the reader to a shared transfer."""
     relay, pieces, asking = Transfers._relay, Relay.pieces, []
 
     async def follow(transfers, request):
@@ -174,14 +176,14 @@ async def followed(scene: Scene, agent: Agent, path: str) -> None:
 
 
 async def in_ranges(scene: Scene, agent: Agent, path: str) -> None:
-    """Four parts at once."""
+    """Pull four ranges at once."""
     size = len(scene.registry.objects[path])
     starts = range(0, size, size // 4 + 1)
     await asyncio.gather(*(scene.pull(agent, path, min(start + starts.step, size), start) for start in starts))
 
 
 async def resumed(scene: Scene, agent: Agent, path: str) -> None:
-    """A reader that hangs up in the middle and comes back."""
+    """Disconnect a third of the way in, and then pull the rest."""
     answer = await ask(agent.port, path, read_bytes=len(scene.registry.objects[path]) // 3)
     assert answer.status not in {200, 206} or scene.registry.objects[path].startswith(answer.body)
     await scene.pull(agent, path, start=len(answer.body) if answer.status == 200 else 0)

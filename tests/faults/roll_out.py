@@ -1,4 +1,4 @@
-"""Roll-outs in pieces, of agents in this process that send slowly: whoever comes when, each gets the right bytes.
+"""Runs rollouts on rate-limited agents in this process. In any order of arrival, every node must get the right bytes.
 
 python -m tests.faults.roll_out CASE
 """
@@ -36,12 +36,12 @@ BYTES_S = "6000000"
 SPREAD_S = 0.5
 REGISTRY_PAUSE_S = 0.1
 RESTART_PAUSE_S = 0.6
-"""The roll-out is to be under way still when an agent has started again, also on a busy machine."""
+"""Slows the registry so that the rollout is still running when an agent has restarted, even on a busy machine."""
 
 
 @contextmanager
 def small_pieces(chain_max: int = 0):
-    """Pieces of objects that a test can send, in zones of more than `chain_max` nodes."""
+    """Use pieces for blobs as small as a test's, in zones of more than `chain_max` nodes."""
     with (
         patch("mirror.p2p.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
         patch("mirror.core.content.piece_state.PIECE_BYTES_MIN", 256 * 1024),
@@ -53,8 +53,11 @@ def small_pieces(chain_max: int = 0):
 
 
 @asynccontextmanager
-async def roll_out(takers: int, old: int = 0, chain_max: int = 0, *, tls: bool = False):
-    """One agent that keeps what it gets, and others whose runtimes do; all send slowly. The `old` know no pieces."""
+async def roll_out(downloaders: int, old: int = 0, chain_max: int = 0, *, tls: bool = False):
+    """Run one agent with a layout store and `downloaders` agents with containerd stores, all with a low upload rate.
+
+    The first `old` downloaders have pieces turned off.
+    """
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="skvaller-roll-out-")))
         stack.enter_context(small_pieces(chain_max))
@@ -63,7 +66,7 @@ async def roll_out(takers: int, old: int = 0, chain_max: int = 0, *, tls: bool =
         stack.callback(server.close)
         registry.port = server.sockets[0].getsockname()[1]
         agents, files = [], tls_settings(directory) if tls else {}
-        for number in range(1 + takers):
+        for number in range(1 + downloaders):
             place = directory / f"node-{number}"
             content = {"containerd_socket": str(place / "none.sock"), "containerd_content_dir": str(place)}
             store = {"store": "containerd", **content} if number else {"layout_dir": str(place)}
@@ -76,7 +79,7 @@ async def roll_out(takers: int, old: int = 0, chain_max: int = 0, *, tls: bool =
 
 
 def tls_settings(directory: Path) -> dict[str, str]:
-    """A certificate that all agents show to each other."""
+    """Create one certificate for all agents, and return the settings that use it."""
     authority = trustme.CA()
     issued = authority.issue_cert("peer")
     pems = {"certificate": issued.cert_chain_pems[0], "key": issued.private_key_pem, "authority": authority.cert_pem}
@@ -87,20 +90,20 @@ def tls_settings(directory: Path) -> dict[str, str]:
 
 
 def in_pieces():
-    """Notes the objects of which a node began to want pieces."""
+    """Return a list, and a patch that adds to it the piece map of each download that switches to pieces."""
     wanted = []
     want = Gaps.want
 
-    def noting(gaps):
+    def recording(gaps):
         wanted.append(gaps)
         want(gaps)
 
-    return wanted, patch.object(Gaps, "want", noting)
+    return wanted, patch.object(Gaps, "want", recording)
 
 
 async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool = False) -> None:
-    """All get a layer, one `spread_s` after the other; one has it, if it is `held`."""
-    wanted, noting = in_pieces()
+    """All nodes pull a layer, `spread_s` apart. With `held`, one node already has it."""
+    wanted, recording = in_pieces()
     async with roll_out(4 + old, old, tls=tls) as (here, agents):
         path = here.put(SIZE)
         image = here.registry.put_image(path)
@@ -113,18 +116,20 @@ async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool
 
         async def pull(number, agent):
             while old and number and not (held or here.gets(path)):
-                await asyncio.sleep(0.01)  # who knows no pieces gives none, so it is not to be the one that leads
+                await asyncio.sleep(0.01)  # a node without pieces serves none, so it must not be the leader
             await asyncio.sleep(spread_s * number)
             await here.pull(agent, path, alone=True)
 
-        with noting:
+        with recording:
             await asyncio.gather(*(pull(number, agent) for number, agent in enumerate(agents[held:])))
         assert wanted, "no node took pieces"
         assert len(here.gets(path)) <= 1, here.gets(path)
 
 
 async def missed_before() -> None:
-    """The only reader asked its holder in vain a moment ago. That does not count when it begins again for others."""
+    """A holder that recently lacked the object is still used when the only reader restarts the download for other
+    nodes.
+    """
     relay = Transfers._relay
 
     def missed(transfers, request, source, content, file):
@@ -136,8 +141,8 @@ async def missed_before() -> None:
 
 
 async def led_by_older() -> None:
-    """A node that knows no pieces leads. Those that get its stream give pieces of it to the others."""
-    wanted, noting = in_pieces()
+    """The leader has pieces turned off. The nodes that receive its stream serve pieces of it to the others."""
+    wanted, recording = in_pieces()
     async with roll_out(7, old=1) as (here, agents):
         path = here.put(SIZE)
         image = here.registry.put_image(path)
@@ -147,7 +152,7 @@ async def led_by_older() -> None:
         older, begun = agents.pop(1), asyncio.Event()
         leading = asyncio.create_task(ask(older.port, path, begun=begun.set))
         await begun.wait()
-        with noting:
+        with recording:
             await asyncio.gather(*(here.pull(agent, path, alone=True) for agent in agents))
         assert (await leading).body == here.registry.objects[path]
         assert any(gaps.givers for gaps in wanted), "no node took pieces"
@@ -155,7 +160,7 @@ async def led_by_older() -> None:
 
 
 async def chained(*, old: int) -> None:
-    """One node reads a layer alone, until others want it too: its holder does not send it twice."""
+    """One node reads a layer alone until other nodes want it too. The holder must not send it twice."""
     async with roll_out(3, old, CHAIN_MAX) as (here, agents):
         path = here.put(SIZE)
         image = here.registry.put_image(path)
@@ -173,7 +178,7 @@ async def chained(*, old: int) -> None:
 
 
 async def in_step(*, disk_full: bool = False) -> None:
-    """A node's runtime asks late for a layer that its neighbour takes, and never for one that nobody takes."""
+    """A node fetches ahead a layer that its neighbour is pulling, but not a layer that no node pulls."""
     async with roll_out(2, chain_max=CHAIN_MAX) as (here, (_, first, second)):
         unwanted, late, both = paths = [here.put(SIZE) for _ in range(3)]
         here.registry.pause_s = 2 * REGISTRY_PAUSE_S
@@ -212,7 +217,9 @@ async def in_step(*, disk_full: bool = False) -> None:
 
 
 async def led_twice(*, chain_max: int) -> None:
-    """A second node is told to lead, as by a coordinator that has not heard of the first. It soon follows instead."""
+    """A second node is told to lead, as by a coordinator that does not know the first leader. It soon follows
+    instead.
+    """
     async with roll_out(2, chain_max=chain_max) as (here, agents):
         path, begun = here.put(SIZE), asyncio.Event()
         for agent in agents:
@@ -232,26 +239,26 @@ async def led_twice(*, chain_max: int) -> None:
 
 
 async def many_layers() -> None:
-    """More layers come at a time than a question names. None waits until another is whole."""
-    async with roll_out(takers=1) as (here, (keeper, taker)):
+    """More layers download at once than one piece request can list. None of them waits for another to complete."""
+    async with roll_out(downloaders=1) as (here, (keeper, downloader)):
         paths = [here.put(SIZE * 3 // 5) for _ in range(OBJECTS_MAX + 1)]
         for path in paths:
             await here.place(keeper, path)
-            await here.pull(taker, here.registry.put_image(path))
+            await here.pull(downloader, here.registry.put_image(path))
         with (
             patch.object(Gaps, "wanted", True),
             patch.object(Pieces, "add", autospec=True, side_effect=Pieces.add) as add,
         ):
-            await asyncio.gather(*(here.pull(taker, path, alone=True) for path in paths))
+            await asyncio.gather(*(here.pull(downloader, path, alone=True) for path in paths))
         first_half = Counter(call.args[0] for call in add.call_args_list[: add.call_count // 2])
         assert len(first_half) == len(paths)
         assert min(first_half.values()) >= max(first_half.values()) / 4, first_half.values()
 
 
 async def restless() -> None:
-    """Clients hang up in the middle, and come again for the rest."""
+    """Clients disconnect in the middle, and then request the rest."""
     rng = random.Random(7)
-    async with roll_out(takers=4) as (here, agents):
+    async with roll_out(downloaders=4) as (here, agents):
         path = here.put(SIZE)
         image = here.registry.put_image(path)
         await here.place(here.keeper, path)
@@ -267,11 +274,12 @@ async def restless() -> None:
 
 
 async def orphaned(*, crash_s: float, comes_back: bool = False) -> None:
-    """The node that leads crashes soon, which coordinates too: another one goes on, and nobody else asks the registry.
+    """The leader, which is also the coordinator, crashes early. One other node takes over, and only it asks the
+    registry.
 
-    If it `comes_back` it wants the object again, when the others have just agreed who leads now.
+    With `comes_back`, the crashed node requests the object again just after the others have agreed on a new leader.
     """
-    async with roll_out(takers=4) as (here, agents), AsyncExitStack() as stack:
+    async with roll_out(downloaders=4) as (here, agents), AsyncExitStack() as stack:
         leader, process = await stack.enter_async_context(doomed(here, agents))
         places = [Place(agent.name, "") for agent in (*agents, leader)]
         path = here.put(SIZE)
@@ -301,10 +309,10 @@ async def orphaned(*, crash_s: float, comes_back: bool = False) -> None:
 
 @asynccontextmanager
 async def doomed(here: Scene, agents: list[Agent]):
-    """One more agent, in a process of its own, which can be killed."""
-    told = {"directory": str(agents[0].directory.parent / "doomed"), "registry": here.registry.port}
-    told |= {"seed": agents[0].router, "members": len(agents)}
-    command = "setpriv", "--pdeathsig", "KILL", sys.executable, "-m", "tests.faults.roll_out", json.dumps(told)
+    """Run one more agent in its own process, so that it can be killed."""
+    arguments = {"directory": str(agents[0].directory.parent / "doomed"), "registry": here.registry.port}
+    arguments |= {"seed": agents[0].router, "members": len(agents)}
+    command = "setpriv", "--pdeathsig", "KILL", sys.executable, "-m", "tests.faults.roll_out", json.dumps(arguments)
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
     try:
@@ -312,7 +320,7 @@ async def doomed(here: Scene, agents: list[Agent]):
         async with asyncio.timeout(SOON_S):
             while not all([await agent.knows(len(agents)) for agent in agents]):
                 await asyncio.sleep(0.05)
-        yield Agent("doomed", port, 0, 0, Path(told["directory"])), process
+        yield Agent("doomed", port, 0, 0, Path(arguments["directory"])), process
     finally:
         if process.returncode is None:
             process.kill()
@@ -320,7 +328,7 @@ async def doomed(here: Scene, agents: list[Agent]):
 
 
 async def run_doomed(directory: str, registry: int, seed: int, members: int) -> None:
-    """That agent; it prints the port for its clients."""
+    """Run the agent that `doomed` starts, and print its client port."""
     place = Path(directory)
     with small_pieces():
         agent = await start_agent(

@@ -1,4 +1,6 @@
-"""A registry, two agents of one cluster in this process, and a client that pulls as containerd does."""
+"""The setup for fault tests: a registry, a two-agent cluster in this process, and a client that pulls like
+containerd.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +29,11 @@ _NOISE = random.Random(11).randbytes(16_000_000)
 
 
 MANIFEST_BYTES, LARGE_MANIFEST_BYTES = 1000, 40_000
-"""A large one is read by a thread."""
+"""The large manifest is big enough to be read in a thread."""
 
 
 class WrongBytesError(AssertionError):
-    """A client was given what it did not ask for."""
+    """A client received bytes that are not those of the requested object."""
 
 
 @dataclass
@@ -42,12 +44,12 @@ class Registry:
     port: int = 0
     asked: list[str] = field(default_factory=list)
     pause_s: float = 0.0
-    """How long it waits before each half a megabyte."""
+    """The pause before each 500 kB of a body."""
     slow_bytes: int = 0
-    """So much of each object comes as over a slow link."""
+    """How many bytes at the start of each object are sent as over a slow link."""
 
     def put(self, size: int, number: int) -> str:
-        """A new object; its path, `blobs/DIGEST` or, when it is small, `manifests/DIGEST`."""
+        """Add an object and return its path: `manifests/DIGEST` for the two manifest sizes, else `blobs/DIGEST`."""
         kind, data = "blobs", number.to_bytes(8, "big") + _NOISE[: size - 8]
         if size in {MANIFEST_BYTES, LARGE_MANIFEST_BYTES}:
             manifest = {"mediaType": OCI_MANIFEST, "config": {}, "layers": [], "number": number}
@@ -57,7 +59,7 @@ class Registry:
         return path
 
     def put_image(self, *layers: str) -> str:
-        """A manifest that lists blobs, so that whoever gets it knows their sizes; its path."""
+        """Add a manifest that lists these blobs, from which an agent learns their sizes. Return its path."""
         listed = [
             {"mediaType": OCTET_STREAM, "digest": layer.removeprefix("blobs/"), "size": len(self.objects[layer])}
             for layer in layers
@@ -68,7 +70,7 @@ class Registry:
         return path
 
     async def serve(self, reader, writer):
-        """One connection."""
+        """Handle one connection."""
         with suppress(ConnectionError, asyncio.IncompleteReadError):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
@@ -103,7 +105,7 @@ class Registry:
 
 
 def asked_range(head: str, size: int) -> tuple[int, int]:
-    """Which bytes a request wants."""
+    """Return the start and end of the bytes that a request asks for."""
     match = re.search(r"(?i)\r\nrange: bytes=(\d+)-(\d*)", head)
     if match is None:
         return 0, size
@@ -112,7 +114,7 @@ def asked_range(head: str, size: int) -> tuple[int, int]:
 
 @dataclass
 class Answer:
-    """What came of one request: its status, the bytes, and whether the answer ended as it said it would."""
+    """A response: its status, its body, and whether the body had the announced length."""
 
     status: int
     body: bytes
@@ -129,7 +131,9 @@ async def ask(
     client: str = "",
     method: str = "GET",
 ) -> Answer:
-    """Ask for an object, or a part of it; `read_bytes`: hang up after so many. `begun` is told of the head."""
+    """Request an object or a range of it. Disconnect after `read_bytes`, if given. Call `begun` when the headers
+    arrive.
+    """
     reader, writer = await asyncio.open_connection(HOST, port)
     wanted = f"Range: bytes={part[0]}-{'' if part[1] is None else part[1] - 1}\r\n" if part != (0, None) else ""
     wanted += f"User-Agent: {client}\r\n" if client else ""
@@ -167,18 +171,18 @@ class Agent:
 
     @property
     def files(self) -> Path:
-        """Where its store has its files."""
+        """The directory of the store's blobs."""
         return self.directory / "blobs" / "sha256"
 
     async def knows(self, members: int) -> bool:
-        """Whether it answers, and knows so many others."""
+        """Return whether the agent responds and sees exactly `members` other members."""
         try:
             return await self.metric("skvaller_gossip_members_normal ") == members
         except ConnectionError:
             return False
 
     async def metric(self, prefix: str) -> float:
-        """The sum of the series whose lines begin so."""
+        """Return the sum of the samples whose lines start with `prefix`."""
         reader, writer = await asyncio.open_connection(HOST, self.metrics)
         writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         said = await reader.read()
@@ -186,7 +190,7 @@ class Agent:
         return sum(float(line.split()[-1]) for line in said.decode().splitlines() if line.startswith(prefix))
 
     async def stop(self) -> None:
-        """End it."""
+        """Cancel the agent's task and wait for it."""
         assert self.running is not None
         self.running.cancel()
         with suppress(asyncio.CancelledError):
@@ -195,32 +199,33 @@ class Agent:
 
 @dataclass
 class Scene:
-    """All of them."""
+    """The registry and both agents."""
 
     registry: Registry
     keeper: Agent
-    """Its store is a layout, which keeps what passes through."""
+    """The agent with a layout store, which keeps everything that passes through it."""
     runtime: Agent
-    """Its store is a containerd's content directory: it has what the test puts there."""
+    """The agent whose store is a containerd content directory. It has only what the test puts there."""
     number: int = 0
     detours: int = 0
-    """How often a client had to go to the registry itself."""
+    """How often a client had to fall back to the registry."""
 
     def put(self, size: int) -> str:
-        """A new blob in the registry; its path."""
+        """Add a new object to the registry and return its path."""
         self.number += 1
         return self.registry.put(size, self.number)
 
     def gets(self, path: str) -> list[str]:
-        """How often the registry was asked for the bytes of an object."""
+        """Return the GET requests that the registry received for an object."""
         return [asked for asked in self.registry.asked if asked.startswith("GET") and path in asked]
 
     async def pull(
         self, agent: Agent, path: str, stop: int | None = None, start: int = 0, *, alone: bool = False
     ) -> None:
-        """Get an object as containerd does. Raises `AssertionError` for wrong bytes, or where its pull would fail.
+        """Pull an object as containerd does. Raises `AssertionError` on wrong bytes, or if containerd's pull would
+        fail.
 
-        `alone`: the agent has to give all of it, without the registry's help.
+        With `alone`, the agent must serve the whole object, without a fallback to the registry.
         """
         data = self.registry.objects[path]
         end = len(data) if stop is None else stop
@@ -228,7 +233,9 @@ class Scene:
         while position < end:
             answer = await ask(agent.port, path, (position, stop))
             if answer.status not in {200, 206}:
-                assert answer.status in {0, 404, 503}, f"a runtime does not go on elsewhere after {answer.status}"
+                assert answer.status in {0, 404, 503}, (
+                    f"a runtime does not fall back to the registry after {answer.status}"
+                )
                 assert not alone, f"after the fault the agent answers {answer.status}: {answer.body!r}"
                 self.detours += 1
                 return
@@ -236,18 +243,18 @@ class Scene:
             if answer.body != right:
                 raise WrongBytesError(f"{len(answer.body)} bytes from {position} on are not those of the object")
             position += len(answer.body)
-            assert not answer.complete or position == end, "the answer ended as if it were whole"
-            assert answer.body, "a status line was followed by nothing: the fourth time the runtime gives up"
+            assert not answer.complete or position == end, "a short response looked complete"
+            assert answer.body, "headers came without a body, and a runtime gives up the fourth time"
             assert not alone or answer.complete, f"after the fault the answer broke off at {position}"
 
     async def place(self, agent: Agent, path: str) -> None:
-        """Put a blob into an agent's store, as its runtime does; returns when the other one knows."""
+        """Put a blob into an agent's store as its runtime would, and wait until the other agent knows."""
         temporary = agent.directory / "new"
         temporary.write_bytes(self.registry.objects[path])
         temporary.rename(agent.files / path.rpartition(":")[2])
         other = self.runtime if agent is self.keeper else self.keeper
         before = len(self.registry.asked)
-        until = time.monotonic() + KNOWN_S  # after some faults the path between them is closed for longer
+        until = time.monotonic() + KNOWN_S  # some faults block the path between the agents for longer
         async with asyncio.timeout(SOON_S):
             while True:
                 await asyncio.sleep(0.03)
@@ -262,7 +269,7 @@ class Scene:
 async def start_agent(
     name: str, directory: Path, registry: Registry, seed: Agent | None, members: int = 1, **flags: str
 ) -> Agent:
-    """Start an agent in a task of this loop; it is to know so many others, if it has a seed."""
+    """Start an agent as a task on this loop. If it has a seed, wait until it sees `members` other members."""
     agent = Agent(name, free_port(), free_port(), free_port(), directory)
     agent.files.mkdir(parents=True, exist_ok=True)
     (directory / "certs.d").mkdir(exist_ok=True)
@@ -301,7 +308,7 @@ async def start_agent(
 
 @asynccontextmanager
 async def scene(directory: Path):
-    """Start everything; the agents know each other."""
+    """Start the registry and both agents, and wait until the agents see each other."""
     registry = Registry()
     server = await asyncio.start_server(registry.serve, HOST, 0, limit=1 << 20)
     registry.port = server.sockets[0].getsockname()[1]
@@ -325,7 +332,7 @@ async def scene(directory: Path):
 
 
 def open_files() -> list[str]:
-    """What the process has open, but for connections."""
+    """Return the files that this process has open, without sockets."""
     found = []
     for descriptor in Path("/proc/self/fd").iterdir():
         with suppress(OSError):

@@ -1,7 +1,7 @@
-"""Lets calls fail one at a time while blobs are pulled, and says what went wrong.
+"""Fails system calls one at a time while blobs are pulled, and reports what went wrong.
 
-Each way of pulling is first gone through without a fault, which shows the call sites that it reaches. Then each error
-of each site is tried in `TRIES` ways that are drawn with a seed, at the first call or a later one.
+Each way of pulling first runs without a fault, which shows the call sites that it reaches. Then each error of each site
+is injected in `TRIES` ways of pulling that the seed selects, at the first call or a later one.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ PACKAGES = (
 
 @dataclass
 class Outcome:
-    """What came of it. `left` is what was still there when everything had ended."""
+    """The result of a run. `left` lists the files and tasks that were still open after everything had stopped."""
 
     faults: int = 0
     errors: Counter[str] = field(default_factory=Counter)
@@ -56,13 +56,13 @@ class Outcome:
 
 
 def run(seed: int, ways: Sequence[Way] = WAYS, site: str = "", tries: int = TRIES) -> Outcome:
-    """Try it all; `site` is a part of the name of those that are to fail."""
+    """Run the suite. Only call sites whose name contains `site` get faults."""
     return uvloop.run(_run(seed, ways, site, tries))
 
 
 @contextmanager
 def small_scale() -> Iterator[None]:
-    """Two nodes exchange pieces of small blobs, and nothing waits for long."""
+    """Patch the limits so that two nodes exchange pieces of small blobs, and no wait is long."""
     with (
         patch("mirror.p2p.transfers.transfer.LINGER_S", 0.05),
         patch("mirror.p2p.transfers.single_flight.PIECES_FROM_BYTES", 1_000_000),
@@ -92,22 +92,22 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
             outcome.detours = here.detours
     gc.collect()
     outcome.left = await gone(before)
-    await asyncio.sleep(0)  # the registry's task ends one turn after its socket
+    await asyncio.sleep(0)  # the registry's task ends one loop iteration after its socket
     outcome.left += [task.get_name() for task in asyncio.all_tasks() - {asyncio.current_task()}]
     outcome.seconds = time.monotonic() - began
     return outcome
 
 
 class Trial:
-    """One pull after the other, each with a fault."""
+    """Runs pulls one after another, each with one fault."""
 
     def __init__(self, here: Scene, injection: Injection, outcome: Outcome) -> None:
         self._here = here
         self._injection = injection
         self._outcome = outcome
 
-    async def plan(self, chance: random.Random, ways: Sequence[Way], site: str, tries: int) -> list[tuple[Way, Fault]]:
-        """What is to fail in which way of pulling."""
+    async def plan(self, rng: random.Random, ways: Sequence[Way], site: str, tries: int) -> list[tuple[Way, Fault]]:
+        """Find the call sites that each way of pulling reaches, and choose the faults to inject."""
         reaching: dict[Site, list[tuple[Way, int]]] = defaultdict(list)
         for way in ways:
             for each, count in (await self.pull(way, None)).items():
@@ -116,17 +116,17 @@ class Trial:
         plan = []
         for each in sorted(reaching):
             if not each.file.startswith((*PACKAGES, "upstream")):
-                continue  # what else the agent does at the same time
+                continue  # unrelated work that the agent does at the same time
             for error in ERRORS[each.call] if site in str(each) else ():
-                drawn = chance.sample(reaching[each], min(tries, len(reaching[each])))
+                drawn = rng.sample(reaching[each], min(tries, len(reaching[each])))
                 plan += [
-                    (way, Fault(each, error, chance.randint(1, count) if turn else 1))
+                    (way, Fault(each, error, rng.randint(1, count) if turn else 1))
                     for turn, (way, count) in enumerate(drawn)
                 ]
         return plan
 
     async def pull(self, way: Way, fault: Fault | None) -> Counter[Site]:
-        """Pull a blob with a fault, and once more without; which sites were reached the first time."""
+        """Pull a blob with a fault, and again without. Return the sites that the first pull reached."""
         here, agent = self._here, getattr(self._here, way.subject)
         path = here.put(way.size)
         await way.prepare(here, path)
@@ -142,8 +142,8 @@ class Trial:
             async with asyncio.timeout(PULL_S):
                 await here.pull(agent, path, alone=True)
             if left := await gone(before):
-                raise AssertionError(f"open ever after: {left}")
-        except Exception as error:  # noqa: BLE001 (what went wrong is told at the end)
+                raise AssertionError(f"still open after the pull: {left}")
+        except Exception as error:  # noqa: BLE001 (failures are reported at the end)
             self._injection.disarm()
             assert not agent.running.done(), f"the agent ended: {agent.running}"
             self._outcome.failures.append(f"{way.name}; {fault}: {type(error).__name__} {error}")
@@ -152,7 +152,7 @@ class Trial:
 
 
 async def gone(before: Counter[str], held: Callable[[], Collection[object]] = tuple) -> list[str]:
-    """What is still open that was not before, or is still `held`, once there was time to close it."""
+    """Return the files that were opened since `before` and the objects still `held`, after time to close them."""
     left: list[str] = []
     until = time.monotonic() + SETTLE_S
     while time.monotonic() < until:
@@ -165,9 +165,9 @@ async def gone(before: Counter[str], held: Callable[[], Collection[object]] = tu
 
 NOT_IN_A_PULL = frozenset(
     [
-        ("socket", "core/http_server/listener.py"),  # made at the start
-        ("socket", "core/http_server/watchdog.py"),  # at the end
-        ("socket", "core/http_server/zero_copy.py"),  # stands for a descriptor that is there
+        ("socket", "core/http_server/listener.py"),  # created at startup
+        ("socket", "core/http_server/watchdog.py"),  # created at shutdown
+        ("socket", "core/http_server/zero_copy.py"),  # wraps an existing descriptor
         ("fstat", "core/http_server/zero_copy.py"),  # for apps that do not say how much of a file they send
         ("stat", "stores/blob_files.py"),  # when a store is listed
         ("stat", "stores/layout_files.py"),  # at the start
@@ -176,7 +176,7 @@ NOT_IN_A_PULL = frozenset(
 
 
 def call_sites() -> set[Site]:
-    """Every place in the packages that bytes pass through where a pull asks the kernel for something."""
+    """Return every system call that a pull can make in the packages of the data path."""
     found = set()
     for package in PACKAGES:
         assert Path(PRODUCT, package).is_dir(), f"{package} has moved"

@@ -1,4 +1,4 @@
-"""No single failure of the kernel costs a pull, gives a wrong byte, or leaves anything behind."""
+"""No single failed system call fails a pull, produces a wrong byte, or leaks a resource."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 SEED = os.environ.get("FAULTS_SEED", "1")
-TRIED_S = 900
+SUITE_TIMEOUT_S = 900
 
 
-def tried(*options: str, root: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    """What `python -m tests.faults` says of the code in `root`."""
+def run_suite(*options: str, root: Path = ROOT) -> subprocess.CompletedProcess[str]:
+    """Run `python -m tests.faults` on the code in `root`."""
     command = [sys.executable, "-m", "tests.faults", *options]
     environment = {**os.environ, "PYTHONPATH": str(root)}
     return subprocess.run(
-        command, cwd=root, env=environment, capture_output=True, text=True, timeout=TRIED_S, check=False
+        command, cwd=root, env=environment, capture_output=True, text=True, timeout=SUITE_TIMEOUT_S, check=False
     )
 
 
-@pytest.mark.timeout(TRIED_S)
-def test_a_pull_bears_any_single_fault_at_every_call_site_and_nothing_is_left_behind() -> None:
-    suite = tried("--seed", SEED)
+@pytest.mark.timeout(SUITE_TIMEOUT_S)
+def test_pull_survives_any_single_fault_at_every_call_site_without_leaks() -> None:
+    suite = run_suite("--seed", SEED)
     print(suite.stdout)
     assert suite.returncode == 0, f"python -m tests.faults --seed {SEED}\n{suite.stdout}{suite.stderr}"
 
 
-@pytest.mark.timeout(TRIED_S)
+@pytest.mark.timeout(SUITE_TIMEOUT_S)
 @pytest.mark.parametrize(
     ("way", "site"), [("fetched early", ""), ("slowly", "socket_to_file"), ("several connections", "http1")]
 )
-def test_so_do_the_ways_that_the_seed_may_pass_over(way: str, site: str) -> None:
-    suite = tried("--seed", SEED, "--way", way, "--site", site)
+def test_pull_survives_faults_in_ways_that_the_seed_may_skip(way: str, site: str) -> None:
+    suite = run_suite("--seed", SEED, "--way", way, "--site", site)
     assert suite.returncode == 0, suite.stdout + suite.stderr
 
 
 class Mutant(NamedTuple):
-    """A mistake, by an edit of one file, and what of the suite has to find it."""
+    """A bug made by one edit to one file, and the way of pulling and call site at which the suite must detect it."""
 
     fault: str
     file: str
@@ -51,7 +51,7 @@ class Mutant(NamedTuple):
     way: str
     site: str = "no site"
     relays: bool = True
-    """Without it, everything goes through a file."""
+    """If false, direct relaying is turned off, so that all bytes go through a file."""
 
 
 MUTANTS = (
@@ -96,10 +96,10 @@ MUTANTS = (
 )
 
 
-@pytest.mark.timeout(TRIED_S)
+@pytest.mark.timeout(SUITE_TIMEOUT_S)
 @pytest.mark.release
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
-def test_a_mistake_is_found(mutant: Mutant, tmp_path: Path) -> None:
+def test_suite_detects_an_injected_bug(mutant: Mutant, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "mirror", tmp_path / "mirror")
     for name in ("gossip", "tests"):
         (tmp_path / name).symlink_to(ROOT / name)
@@ -115,6 +115,6 @@ def test_a_mistake_is_found(mutant: Mutant, tmp_path: Path) -> None:
             other = tmp_path / "mirror" / name
             assert condition in other.read_text(), "the edit does not fit"
             other.write_text(other.read_text().replace(condition, "True"))
-    suite = tried("--way", mutant.way, "--site", mutant.site, root=tmp_path)
+    suite = run_suite("--way", mutant.way, "--site", mutant.site, root=tmp_path)
     assert suite.returncode == 1, suite.stdout + suite.stderr
     assert f"{mutant.way}" in suite.stdout, suite.stdout + suite.stderr

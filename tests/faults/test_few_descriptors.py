@@ -1,4 +1,4 @@
-"""An agent that may open few files: 300 pulls at once come through, if need be without it."""
+"""With a low limit on open files, 300 simultaneous pulls all succeed, if necessary by falling back to the registry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SIZES = (300_000, 8_400_000)
 
 
 @pytest.mark.timeout(400)
-async def test_pulls_bear_an_agent_that_has_too_few_descriptors_for_all_of_them(tmp_path: Path) -> None:
+async def test_pulls_succeed_when_the_agent_runs_out_of_descriptors(tmp_path: Path) -> None:
     registry = Registry()
     server = await asyncio.start_server(registry.serve, HOST, 0, limit=1 << 20, backlog=PULLS)
     agent = Agent("agent", free_port(), free_port(), free_port(), tmp_path)
@@ -50,7 +50,7 @@ async def test_pulls_bear_an_agent_that_has_too_few_descriptors_for_all_of_them(
         blobs = [scene.put(SIZES[number % 10 == 0]) for number in range(PULLS // 3)]
         await asyncio.gather(*(scene.pull(agent, blob) for blob in blobs * 3))
         print(f"{scene.detours} of {PULLS} had to go to the registry")
-        assert scene.detours < PULLS, "it still gives what it can"
+        assert scene.detours < PULLS, "the agent must still serve some of the pulls"
         await scene.pull(agent, scene.put(SIZES[0]), alone=True)
     finally:
         process.terminate()

@@ -1,4 +1,4 @@
-"""An agent outlives a time in which no thread takes its work, and catches up afterwards."""
+"""An agent survives a period in which no thread accepts its work, and catches up afterwards."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_background_tasks_wait_for_threads(tmp_path) -> None:
             }
             with patch.object(ThreadPoolExecutor, "submit", side_effect=MemoryError):
                 (keeper.directory / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [record]}))
-                await asyncio.sleep(0.5)  # the new tag is noted before a blob makes the layout wait for threads
+                await asyncio.sleep(0.5)  # the new tag is recorded before a blob makes the layout wait for threads
                 for agent in (keeper, here.runtime):
                     (agent.directory / "new").write_bytes(registry.objects[blob])
                     (agent.directory / "new").rename(agent.files / blob.rpartition(":")[2])

@@ -1,4 +1,4 @@
-"""Whoever comes when to a roll-out in pieces, each gets the right bytes, and the registry gives them once."""
+"""In any order of arrival at a rollout, every node gets the right bytes, and the registry sends them once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PULLED_S = 100
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_all_get_the_right_bytes(case: str) -> None:
+def test_every_node_gets_the_right_bytes(case: str) -> None:
     command = [sys.executable, "-m", "tests.faults.roll_out", case]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PULLED_S, check=False)
     assert ended.returncode == 0, ended.stderr

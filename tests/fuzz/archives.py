@@ -1,9 +1,9 @@
-"""Fuzzing the archive reader of `skvaller load` under atheris (libFuzzer).
+"""Fuzzes the archive reader of `skvaller load` with atheris (libFuzzer).
 
     python -m tests.fuzz.archives [libFuzzer options]
 
-Without options it runs for a minute. An input is an archive as it is, or the seed of one with faults. The law is in
-`tests.fuzz.archive_law`. A failure prints the input's file; with that file as the only option the failure is repeated.
+Without options it runs for a minute. An input is either a raw archive or the seed for a damaged one. The property is in
+`tests.fuzz.archive_law`. A failure prints the path of its input. Pass that path as the only option to repeat it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-# It is installed in the environment where this runs, and not where types are checked.
+# atheris is installed where the fuzzer runs, but not where types are checked.
 atheris: Any = import_module("atheris")
 
 with atheris.instrument_imports(include=["mirror.push", "tarfile"]):
@@ -26,7 +26,7 @@ SEED_BYTES_MAX: Final = 64
 
 
 def fuzz(data: bytes) -> None:
-    """One input."""
+    """Check one input."""
     archive = changed_archive(random.Random(data)) if len(data) <= SEED_BYTES_MAX else data
     check(archive, piped=len(data) % 2 == 0)
 

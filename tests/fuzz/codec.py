@@ -1,11 +1,11 @@
-"""Fuzzing what a member's bytes can do: the codec, and the replica behind it, under atheris (libFuzzer).
+"""Fuzzes gossip's codec, and the replica behind it, with atheris (libFuzzer).
 
     python -m tests.fuzz.codec [libFuzzer options]
 
-Without options it runs for a minute. An input is either frames as they are, or a valid message in which a value of the
-header and the payload are replaced. The codec may raise only `DecodeError`; what it lets in must come out of `encode`
-and `decode` unchanged; and a replica that receives it must keep its invariants. A failure prints the input's file;
-with that file as the only option the failure is repeated.
+Without options it runs for a minute. An input is either raw frames, or a valid message in which one header value and
+the payload are replaced. The codec may raise only `DecodeError`. A message that it accepts must survive `encode` and
+`decode` unchanged, and a replica that receives it must keep its invariants. A failure prints the path of its input.
+Pass that path as the only option to repeat it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-# It is installed in the environment where this runs, and not where types are checked.
+# atheris is installed where the fuzzer runs, but not where types are checked.
 atheris: Any = import_module("atheris")
 
 with atheris.instrument_imports(include=["gossip"]):
@@ -84,7 +84,7 @@ VALUES: Final[list[Any]] = [
     {},
     [[]],
 ]
-"""What a header field may be replaced by."""
+"""Replacement values for header fields."""
 
 EPOCH: Final = Epoch(3, 9)
 ANN: Final = Member("ann", EPOCH, "192.0.2.1", 29992, 29993, "zone", {"peer_port": "29991"}, bytes(range(32)))
@@ -115,11 +115,11 @@ MESSAGES: Final[tuple[Message, ...]] = (
     Question(7, b"who?"),
     Answer(7, b"you"),
 )
-"""One of each kind, several of those with several forms."""
+"""One message of each kind, or more if the kind has several forms."""
 
 
 def frames_of(provider: Any) -> list[bytes]:
-    """The input's meaning: one valid message changed a little, or any frames."""
+    """Turn the fuzzer's input into frames: a slightly damaged valid message, or arbitrary bytes."""
     if provider.ConsumeBool():
         frames = encode(CLUSTER, SENDER, provider.PickValueInList(list(MESSAGES)))
         header = orjson.loads(frames[1])
@@ -131,7 +131,7 @@ def frames_of(provider: Any) -> list[bytes]:
 
 
 def damaged(provider: Any, value: Any) -> Any:
-    """The value with something in it replaced."""
+    """Return the value with one part of it replaced."""
     if isinstance(value, list | dict) and value and provider.ConsumeBool():
         at = provider.PickValueInList(list(value) if isinstance(value, dict) else list(range(len(value))))
         value[at] = damaged(provider, value[at])
@@ -142,7 +142,7 @@ def damaged(provider: Any, value: Any) -> Any:
 
 
 def fuzz(data: bytes) -> None:
-    """One input."""
+    """Check one input."""
     frames = frames_of(atheris.FuzzedDataProvider(data))
     try:
         sender, message = decode(CLUSTER, frames)
@@ -159,7 +159,7 @@ def fuzz(data: bytes) -> None:
 
 
 def corpus(directory: Path) -> str:
-    """Inputs to begin with: the valid headers and payloads."""
+    """Write the initial corpus, which consists of the valid messages."""
     for number, message in enumerate(MESSAGES):
         frames = encode(CLUSTER, SENDER, message)
         (directory / str(number)).write_bytes(b"".join(frames))

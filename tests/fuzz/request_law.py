@@ -1,7 +1,7 @@
-"""What must hold whatever a client sends: the law that Hypothesis and atheris try to break.
+"""The property that the registry API must satisfy for any request. Hypothesis and atheris try to break it.
 
-A request is given to the HTTP edge as uvicorn would give it, in front of a source with one object. What reaches the
-source is valid, and what goes back is an answer of the specification: the right bytes, or a refusal in OCI's words.
+A request is passed to the ASGI app as uvicorn would pass it, in front of a source with one object. Only valid requests
+may reach the source. The response must follow the specification: the right bytes, or an OCI error.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ACCEPT_CHARACTERS: Final = re.compile(r"[\x09\x20-\x7e\x80-\xff]*")
 
 
 class Checked:
-    """A source that has one object under every name, and takes nothing but valid requests."""
+    """A source that serves one object under every name, and asserts that each request is valid."""
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe the object."""
@@ -67,7 +67,7 @@ class Checked:
 
 
 def hold(method: str, raw_path: bytes, query: bytes, headers: Sequence[tuple[bytes, bytes]]) -> int:
-    """Give the edge a request; returns the answer's status, having checked it against the law."""
+    """Send a request to the app, check the response against the property, and return its status."""
     scope = {
         "type": "http",
         "asgi": {"version": "3.0"},
@@ -87,7 +87,7 @@ def hold(method: str, raw_path: bytes, query: bytes, headers: Sequence[tuple[byt
 
     async def receive() -> Message:
         await asyncio.Event().wait()
-        raise AssertionError("nobody goes away")
+        raise AssertionError("the client never disconnects")
 
     async def send(message: Message) -> None:
         sent.append(message)
@@ -108,7 +108,7 @@ def _edge() -> Starlette:
 def _check_answer(method: str, status: int, headers: dict[bytes, bytes], body: bytes) -> None:
     assert status in STATUSES
     for name, value in headers.items():
-        assert not re.search(rb"[\x00-\x1f\x7f]", name + value), "an answer that can be split"
+        assert not re.search(rb"[\x00-\x1f\x7f]", name + value), "a header allows response splitting"
     if status == 206:
         match = re.fullmatch(rb"bytes (\d+)-(\d+)/(\d+)", headers[b"content-range"])
         assert match is not None

@@ -1,10 +1,10 @@
-"""Fuzzing what a client's request can do: path, query, reference, Range, Accept and other headers, under atheris.
+"""Fuzzes the path, query, reference, Range, Accept and other headers of client requests with atheris.
 
     python -m tests.fuzz.requests [libFuzzer options]
 
-Without options it runs for a minute. An input is a method, a path, a query and some headers: bytes as they are, or a
-valid request in which something is replaced. `tests.fuzz.request_law` says what must hold. A failure prints the
-input's file; with that file as the only option the failure is repeated.
+Without options it runs for a minute. An input is a method, a path, a query and some headers, either as raw bytes or as
+a valid request with one part replaced. The property is in `tests.fuzz.request_law`. A failure prints the path of its
+input. Pass that path as the only option to repeat it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-# It is installed in the environment where this runs, and not where types are checked.
+# atheris is installed where the fuzzer runs, but not where types are checked.
 atheris: Any = import_module("atheris")
 
 with atheris.instrument_imports(include=["mirror"]):
@@ -52,7 +52,7 @@ HEADERS: Final = {
 
 
 def ascii_of(provider: Any, choices: list[bytes]) -> bytes:
-    """One of the choices, maybe with something in it replaced; only what HTTP lets through in a request line."""
+    """Pick one of the choices and maybe damage it, keeping only bytes that HTTP allows in a request line."""
     data: bytes = provider.PickValueInList(choices)
     if provider.ConsumeBool() and data:
         at = provider.ConsumeIntInRange(0, len(data))
@@ -61,7 +61,7 @@ def ascii_of(provider: Any, choices: list[bytes]) -> bytes:
 
 
 def fuzz(data: bytes) -> None:
-    """One input."""
+    """Check one input."""
     provider = atheris.FuzzedDataProvider(data)
     method = provider.PickValueInList(METHODS)
     path, query = ascii_of(provider, PATHS), ascii_of(provider, QUERIES)
@@ -76,7 +76,7 @@ def fuzz(data: bytes) -> None:
 
 
 def corpus(directory: Path) -> str:
-    """Inputs to begin with: some bytes for each of the choices."""
+    """Write the initial corpus: byte patterns that select different choices."""
     for number in range(32):
         (directory / str(number)).write_bytes(bytes((number * 37 + step * 11) % 256 for step in range(64)))
     return str(directory)

@@ -1,4 +1,4 @@
-"""The lab of the integration tests, and its logs in the report of a test that fails."""
+"""Reuses the integration tests' `lab` fixture, and their hook that reports its logs."""
 
 from tests.integration.conftest import lab, pytest_runtest_makereport
 

@@ -1,4 +1,4 @@
-"""An agent that is told to stop: it leaves, ends what it is sending, and nobody asks it any more."""
+"""An agent that gets SIGTERM leaves the cluster, finishes its uploads, and receives no new requests."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ GRACE_S: Final = 20.0
 LEFT_S_MAX: Final = 5.0
 
 
-async def test_a_transfer_that_runs_when_its_giver_is_told_to_stop_ends_well_within_the_grace_period(lab: Lab) -> None:
+async def test_running_upload_completes_within_the_grace_period_after_sigterm(lab: Lab) -> None:
     registry = await lab.add_registry()
-    giver, taker = await lab.add_nodes(2)
-    agents = await start_agents([giver, taker], registry)
+    uploader, downloader = await lab.add_nodes(2)
+    agents = await start_agents([uploader, downloader], registry)
     image = await registry.publish("lib/app:v1", [LAYER_BYTES])
-    await giver.pull(image.name)
-    await registry.stop()  # whatever breaks off now has nowhere else to go
-    await giver.run(
+    await uploader.pull(image.name)
+    await registry.stop()  # a broken transfer now has no fallback
+    await uploader.run(
         "tc",
         "qdisc",
         "add",
@@ -46,29 +46,29 @@ async def test_a_transfer_that_runs_when_its_giver_is_told_to_stop_ends_well_wit
         "50ms",
     )
 
-    pulling = asyncio.create_task(taker.pull(image.name))
+    pulling = asyncio.create_task(downloader.pull(image.name))
     await asyncio.sleep(2)
     assert not pulling.done()
     process = agents[0].process
     os.kill(process.pid, signal.SIGTERM)
-    told = time.monotonic()
+    stopped_at = time.monotonic()
 
     async def left() -> bool:
         return await agents[1].metric("skvaller_gossip_members_normal") == 0
 
     await until(left, LEFT_S_MAX)
-    # It takes no more pulls, so its node's probes see it go; until the end it counts what it still sends.
+    # The agent accepts no new pulls, which its probes show. It reports the running upload until it exits.
     await asyncio.sleep(1)
-    with suppress(CommandError):  # nobody listens any more
+    with suppress(CommandError):  # the client port may be closed already
         assert await agents[0].probe("readyz") == "stopping\n503"
     assert await agents[0].metric("skvaller_uploads") == 1
     assert not pulling.done()
 
     await pulling
-    assert image.objects() <= taker.content()
+    assert image.objects() <= downloader.content()
 
     async def ended() -> bool:
         return not process.running
 
     await until(ended, GRACE_S)
-    assert time.monotonic() - told < GRACE_S
+    assert time.monotonic() - stopped_at < GRACE_S

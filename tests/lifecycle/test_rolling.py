@@ -1,7 +1,7 @@
-"""Twenty agents restart, are updated, or lose their nodes, one after another, while images are pulled all the time.
+"""Twenty agents restart, are updated, or lose their nodes, one after another, while images are pulled continuously.
 
-It prints how many pulls there were, and how many of them the runtime completed past the mirror, as it does for each
-object that its node's agent does not answer for.
+Each test prints the number of pulls, and how many of them fell back to the registry. A runtime does that for each
+object that its node's agent does not serve.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 NODES: Final = 20
 PULLERS: Final = 4
 IMAGES: Final = 3
-"""For each of those who pull."""
+"""The number of images per puller."""
 KEEPERS: Final = 3
-"""Nodes that have an image from the start and keep it."""
+"""The number of nodes that have an image from the start and keep it."""
 LAYERS: Final = [1_000_000, 3_000_000]
 START_S_MAX: Final = 120
-"""Twenty agents that start at once on two cores."""
+"""Long enough for twenty agents to start at once on two cores."""
 AWAY_S: Final = 1.0
 
 pytestmark = pytest.mark.timeout(1800)
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(1800)
 
 @dataclass
 class Count:
-    """What became of the pulls."""
+    """The outcomes of the pulls."""
 
     pulls: int = 0
     fell_back: int = 0
@@ -49,13 +49,13 @@ class Count:
 
 
 class Load:
-    """Images that are pulled all the time, by some at once, on nodes that are there, and removed again."""
+    """Background load: several pullers that keep pulling and removing images on the nodes that are up."""
 
     def __init__(self, gateway: str, registry: Registry, nodes: list[Node], seed: int) -> None:
         self.count = Count()
         self.gateway = gateway
         self._registry = registry
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._images: list[dict[str, set[str]]] = []
         self._free = {node.name: node for node in nodes}
 
@@ -65,27 +65,27 @@ class Load:
             keepers = {}
             for number in range(IMAGES):
                 image = await self._registry.publish(f"lib/of{puller}:v{number}", LAYERS)
-                keeping = self._chance.sample(nodes, KEEPERS)
+                keeping = self._rng.sample(nodes, KEEPERS)
                 for node in keeping:
                     await node.pull(image.name)
                 keepers[image.name] = {node.name for node in keeping}
             self._images.append(keepers)
 
     async def take(self, node: Node) -> None:
-        """Keep a node for oneself, once nobody pulls on it."""
+        """Wait until no puller uses the node, and reserve it."""
         while node.name not in self._free:
             await asyncio.sleep(0.05)
         del self._free[node.name]
 
     def give(self, node: Node) -> None:
-        """Give it back."""
+        """Release a reserved node."""
         self._free[node.name] = node
 
     async def pull(self, puller: int) -> None:
-        """Pull for ever."""
+        """Pull and remove images forever."""
         while True:
-            image, keepers = self._chance.choice(list(self._images[puller].items()))
-            node = self._chance.choice([node for name, node in self._free.items() if name not in keepers])
+            image, keepers = self._rng.choice(list(self._images[puller].items()))
+            node = self._rng.choice([node for name, node in self._free.items() if name not in keepers])
             await self.take(node)
             before = len(self._registry.exchanges)
             try:
@@ -107,13 +107,13 @@ Roll = Callable[[Load, Agent], Awaitable[None]]
 
 
 async def restart(_: Load, agent: Agent) -> None:
-    """A rolling update: the agent is told to stop, and the new one starts, while its node goes on pulling."""
+    """Restart the agent as a rolling update does, while its node keeps pulling."""
     await agent.process.stop()
     await agent.start(START_S_MAX)
 
 
 async def crash(load: Load, agent: Agent) -> None:
-    """A node loses its power in the middle of whatever it serves, and comes back."""
+    """Cut a node's power in the middle of whatever it serves, and bring it back."""
     node = agent.node
     await load.take(node)
     await node.run("ip", "link", "set", "eth0", "down")
@@ -128,9 +128,9 @@ async def crash(load: Load, agent: Agent) -> None:
 
 
 async def roll_all(lab: Lab, roll: Roll, code: Path = ROOT) -> tuple[list[Agent], Count]:
-    """Start twenty agents of these packages, and roll one after another while images are pulled.
+    """Start twenty agents from `code`, and apply `roll` to one after another while images are pulled.
 
-    Returns the agents, which have met again, and what became of the pulls.
+    Return the agents, once they see each other again, and the outcomes of the pulls.
     """
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(NODES)
@@ -161,7 +161,7 @@ async def met(agents: list[Agent]) -> None:
 
 
 def check(count: Count, what: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Print the count; no pull failed, and most of them took everything through the mirror."""
+    """Print the counts. Assert that no pull failed and that at most half fell back to the registry."""
     with capsys.disabled():
         sys.stdout.write(f"\n{what}: {count.pulls} pulls, {count.fell_back} past the mirror for some object\n")
     assert count.failures == []
@@ -170,14 +170,14 @@ def check(count: Count, what: str, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("roll", [restart, crash])
-async def test_no_pull_fails_while_all_agents_or_all_nodes_go_and_come_back_in_turns(
+async def test_no_pull_fails_while_agents_restart_or_nodes_crash_one_by_one(
     roll: Roll, lab: Lab, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, count = await roll_all(lab, roll)
     check(count, roll.__name__, capsys)
 
 
-async def test_no_pull_fails_while_agents_from_before_the_herd_are_updated_in_turns(
+async def test_no_pull_fails_during_a_rolling_update_from_agents_without_leases(
     lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def update(_: Load, agent: Agent) -> None:
@@ -191,7 +191,7 @@ async def test_no_pull_fails_while_agents_from_before_the_herd_are_updated_in_tu
 
 
 @pytest.mark.parametrize("previous", ["today", "before the herd"])
-async def test_no_pull_fails_while_agents_are_updated_to_the_next_protocol_in_turns_and_one_goes_back(
+async def test_no_pull_fails_during_a_rolling_update_to_the_next_protocol_and_one_agent_can_roll_back(
     previous: str, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directories = tmp_path / "before", tmp_path / "following"
@@ -202,7 +202,7 @@ async def test_no_pull_fails_while_agents_are_updated_to_the_next_protocol_in_tu
     assert versions.protocol(newer) == versions.protocol(older) + 1
 
     async def update(_: Load, agent: Agent) -> None:
-        # It was never spoken to in words that it does not know.
+        # The old agent never received a message in a protocol version that it does not know.
         assert await agent.metric("skvaller_gossip_dropped_total", reason="version") == 0
         await agent.update(newer, START_S_MAX)
 

@@ -14,7 +14,7 @@ from tests.integration.pull.rollouts import copies, pull_everywhere
 from tests.lifecycle import versions
 
 NODES = int(os.environ.get("LIFECYCLE_NODES", "20"))
-"""A smaller cluster makes a quick trial."""
+"""Set `LIFECYCLE_NODES` lower for a quick trial."""
 MBIT = 50
 LAYERS = [12_000_000]
 PIECE_BYTES = 512 * 1024

@@ -1,11 +1,11 @@
-"""Other versions of the product, to update from and to: each is a wheel, unpacked into a directory for PYTHONPATH.
+"""Builds other Skvaller versions to update from and to. Each is unpacked into a directory for PYTHONPATH.
 
-The protocol has been version 1 from the start. So beside the releases there are two stand-ins:
+The protocol has always been version 1, so there are two stand-ins in addition to the releases:
 
-- `before`: the last commit whose agents ask each other no questions, so nodes have no leases and follow nobody. It is
-  the oldest in that sense that today's can be updated from: what was said before it was another format.
-- `following`: today's code with the protocol's number raised by one, so that today's and `before` are the version
-  before.
+- `before`: the last commit in which agents send each other no requests over gossip, so nodes have no leases and no
+  leaders. It is the oldest that the current code can be updated from, because earlier commits used another wire format.
+- `following`: the current code with the protocol version raised by one, which makes the current code and `before` the
+  previous version.
 """
 
 from __future__ import annotations
@@ -22,33 +22,37 @@ from tests.lab.cache import FetchError, run
 
 BEFORE: Final = "1e8855fc270b8040612030a980540c61fc94aa7a"
 RELEASED: Final = "44c1c038a86b0ee2b470cf2525aa20005d29a7dd"
-"""The first release, whose agents go on working beside today's."""
+"""The first release. Its agents must keep working in a cluster with current ones."""
 PREVIOUS: Final = "53c9dd975497dd5a896ef25d2e30aafc5f54e979"
-"""The release after it, the first one with pieces."""
+"""The second release, which was the first with pieces."""
 V0_2: Final = "6d2d0ee5b19751de6d0c7ff1e3b7f5e12aa12155"
 V0_3: Final = "52e388c3797345fa966b71a5f3d1c98b44f4a106"
 
 
 def before(work: Path) -> Path:
-    """Build it in an empty directory; returns where it is unpacked. Raises `FetchError`."""
+    """Build the commit `BEFORE` in an empty directory, and return the directory of its packages. Raises
+    `FetchError`.
+    """
     source(BEFORE, work)
     return _unpacked_wheel(work)
 
 
 def source(commit: str, work: Path) -> Path:
-    """Unpack the files of a commit in an empty directory; returns where. Raises `FetchError`."""
+    """Unpack a commit's files in an empty directory, and return their path. Raises `FetchError`."""
     archive = work / "source.tar"
     try:
         run("git", "archive", f"--output={archive}", commit, directory=ROOT)
     except FetchError as error:
-        message = f"this clone has not the history that it takes (git fetch --unshallow): {error}"
+        message = f"this clone lacks the required history (git fetch --unshallow): {error}"
         raise FetchError(message) from error
     shutil.unpack_archive(archive, work / "source")
     return work / "source"
 
 
 def following(work: Path) -> Path:
-    """Build it in an empty directory; returns where it is unpacked. Raises `FetchError`."""
+    """Build the current code with the next protocol version, and return its packages' directory. Raises
+    `FetchError`.
+    """
     source = work / "source"
     for package in ("gossip", "mirror"):
         shutil.copytree(ROOT / package, source / package, ignore=shutil.ignore_patterns("__pycache__"))
@@ -65,7 +69,7 @@ def following(work: Path) -> Path:
 
 
 def eager(work: Path, piece_bytes: int | None = None) -> Path:
-    """Today's code, whose agents always take pieces; of smaller layers as well if `piece_bytes` is given."""
+    """Copy the current code, changed so that agents always use pieces. `piece_bytes` extends that to smaller layers."""
     for package in ("gossip", "mirror"):
         shutil.copytree(ROOT / package, work / package)  # with the bytecode, so agents compile only the edited files
     return make_eager(work, piece_bytes)
@@ -91,12 +95,12 @@ def set_constant(work: Path, name: str, value: int, pattern: str = "mirror/**/*.
 def change(file: Path, before: str, after: str) -> None:
     """Edit a file in one place."""
     text = file.read_text()
-    assert text.count(before) == 1, f"{before} is not there once"
+    assert text.count(before) == 1, f"{before} must occur exactly once"
     file.write_text(text.replace(before, after))
 
 
 def _unpacked_wheel(work: Path) -> Path:
-    """Build the wheel of `work / "source"`; returns where it is unpacked."""
+    """Build and unpack the wheel of `work / "source"`, and return the directory of its packages."""
     run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", work, work / "source")
     [wheel] = work.glob("*.whl")
     packages = work / "packages"
@@ -106,8 +110,8 @@ def _unpacked_wheel(work: Path) -> Path:
 
 
 def protocol(packages: Path) -> int:
-    """The version of the protocol that agents with these packages speak. Raises `FetchError`."""
-    # The path of the first release, which every later one knows too.
+    """Return the protocol version of the code in `packages`. Raises `FetchError`."""
+    # This is the first release's module path, which every later release still supports.
     command = "from gossip.membership import PROTOCOL; print(PROTOCOL)"
     environment = {"PYTHONPATH": str(packages), "PYTHONSAFEPATH": "1"}
     return int(run(sys.executable, "-c", command, environment=environment))

@@ -1,4 +1,4 @@
-"""Run a storm; see the package's docstring. Exit status 1: the mirror failed a pull, or gave wrong bytes."""
+"""Runs a storm, as described in `tests.storm`. Exits with 1 if the mirror failed a pull or served wrong bytes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CAME = "comes in pieces from byte"
 async def storm(
     seconds: float, seed: str, nodes: int, first: int, only: list[str], *, pieces: bool, ranges: bool
 ) -> Tally:
-    """Play one round after another, until the time is over."""
+    """Play rounds until `seconds` have passed."""
     tally = Tally(seed)
     async with opened(nodes, pieces=pieces, ranges=ranges) as scene:
         until = time.monotonic() + seconds
@@ -38,14 +38,16 @@ async def storm(
 
 
 def main() -> None:
-    """Read the options, and print what came of it."""
+    """Parse the options, run the storm and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.storm", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=600, help="how long new rounds begin (%(default)s)")
+    parser.add_argument("--seconds", type=float, default=600, help="start new rounds for this long (%(default)s)")
     parser.add_argument("--seed", default=str(time.time_ns()), help="repeats a storm; by default it is a new one")
-    parser.add_argument("--nodes", type=int, default=4, help="with an agent; one more has none (%(default)s)")
+    parser.add_argument(
+        "--nodes", type=int, default=4, help="nodes with an agent, in addition to the control node (%(default)s)"
+    )
     parser.add_argument("--first", type=int, default=0, metavar="ROUND", help="begin with this round (%(default)s)")
     parser.add_argument("--fault", action="append", choices=possible(), help="only this one; may be repeated")
-    parser.add_argument("--pieces", action="store_true", help="large layers, of which nodes give each other pieces")
+    parser.add_argument("--pieces", action="store_true", help="large layers, which nodes exchange in pieces")
     parser.add_argument("--ranges", action="store_true", help="large layers, downloaded over several connections")
     options = parser.parse_args()
     tally = asyncio.run(

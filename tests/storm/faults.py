@@ -1,7 +1,7 @@
-"""What goes wrong in a storm. Each fault is a context: it begins, pulls go on, and it is mended.
+"""The faults of a storm. Each is a context manager that starts the fault on entry and repairs it on exit.
 
-Only the faults of the registry and of the uplink touch the way from a node's containerd to the registry, and the
-control group meets those too. So whatever works without the mirror has to work with it.
+Only the registry and uplink faults affect the path from a node's containerd to the registry, and they hit the control
+node too. So every pull that works without the mirror must also work with it.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ Fault = Callable[[Scene, Random], AbstractAsyncContextManager[None]]
 FROZEN_S_MAX = 4.0
 UPLINK_LOST_S = (4.0, 10.0)
 MISSING_BYTES = 200_000
-"""How much too small a runtime's full disk is for the image."""
+"""By how many bytes the runtime's full disk is too small for the image."""
 DESCRIPTORS_MAX = 4096
 LARGE_PACKET_BYTES = 1000
 
 
 @asynccontextmanager
-async def killed(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def killed(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """An agent is killed, and its supervisor starts it again."""
-    agent = scene.victim(chance)
+    agent = scene.victim(rng)
     await agent.process.kill()
     starting = asyncio.create_task(agent.start())
     yield
@@ -44,11 +44,11 @@ async def killed(scene: Scene, chance: Random) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def frozen(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """An agent stands still for some seconds, with its ports open."""
-    agent = scene.victim(chance)
+async def frozen(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """An agent freezes for a few seconds, with its ports open."""
+    agent = scene.victim(rng)
     agent.process.pause()
-    thaw = asyncio.get_running_loop().call_later(chance.uniform(0.5, FROZEN_S_MAX), agent.process.resume)
+    thaw = asyncio.get_running_loop().call_later(rng.uniform(0.5, FROZEN_S_MAX), agent.process.resume)
     try:
         yield
     finally:
@@ -57,25 +57,25 @@ async def frozen(scene: Scene, chance: Random) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def partitioned(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def partitioned(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """Some nodes cannot reach the others; both sides reach the registry."""
-    cut = chance.sample(scene.agents, chance.randint(1, len(scene.agents) // 2))
+    cut = rng.sample(scene.agents, rng.randint(1, len(scene.agents) // 2))
     others = ", ".join(agent.node.address for agent in scene.agents if agent not in cut)
     async with _dropping(cut, f"ip saddr {{ {others} }}"):
         yield
 
 
 @asynccontextmanager
-async def port_blocked(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """A firewall drops what comes for one of the ports between nodes, everywhere or at one node."""
-    port = chance.choice([PEER_PORT, PEER_PORT, PUBLISH_PORT, ROUTER_PORT])
-    where = chance.choice([scene.agents, [chance.choice(scene.agents)]])
+async def port_blocked(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """A firewall drops the packets for one of the ports between nodes, on all nodes or on one."""
+    port = rng.choice([PEER_PORT, PEER_PORT, PUBLISH_PORT, ROUTER_PORT])
+    where = rng.choice([scene.agents, [rng.choice(scene.agents)]])
     async with _dropping(where, f"tcp dport {port}"):
         yield
 
 
 @asynccontextmanager
-async def large_packets_dropped(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def large_packets_dropped(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """Only small packets pass between the nodes, as with a wrong MTU."""
     nodes = ", ".join(agent.node.address for agent in scene.agents)
     async with _dropping(scene.agents, f"ip saddr {{ {nodes} }} meta length > {LARGE_PACKET_BYTES}"):
@@ -83,18 +83,18 @@ async def large_packets_dropped(scene: Scene, chance: Random) -> AsyncGenerator[
 
 
 @asynccontextmanager
-async def disk_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def disk_full(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """The disk of an agent's spool and epoch file is full, and the agent may have to start on it."""
-    agent = scene.victim(chance)
+    agent = scene.victim(rng)
     with _filled(Path(small_disk(agent), "ballast")):
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             await agent.process.kill()
             await agent.start()
         yield
 
 
 @asynccontextmanager
-async def all_disks_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def all_disks_full(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """The disk of every agent's spool is full."""
     with ExitStack() as stack:
         for agent in scene.agents:
@@ -103,9 +103,9 @@ async def all_disks_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def runtime_disk_was_full(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def runtime_disk_was_full(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """A pull has just failed near its end because the runtime's disk was full, and now there is space again."""
-    node = chance.choice([agent.node for agent in scene.agents if agent not in scene.holders])
+    node = rng.choice([agent.node for agent in scene.agents if agent not in scene.holders])
     size = shutil.disk_usage(node.content_dir).used + sum(scene.image.layers().values()) - MISSING_BYTES
     await run("mount", "-o", f"remount,size={size}", node.content_dir)
     with suppress(PullError):
@@ -116,16 +116,17 @@ async def runtime_disk_was_full(scene: Scene, chance: Random) -> AsyncGenerator[
 
 
 @asynccontextmanager
-async def uplink_lost(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def uplink_lost(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """Each node loses its route to the registry in the middle of a layer, and all routes are back some seconds later.
 
-    A quota on the bytes from the registry decides the moment. The packets vanish, or the node gets "host unreachable".
-    That is only for images with one layer: a pull that needs a new connection then fails with or without the mirror.
+    A quota on the bytes from the registry decides the moment. Either the packets vanish, or the node gets "host
+    unreachable". The latter is used only for images with one layer, because it fails a pull that needs a new connection
+    with or without the mirror.
     """
     layers, table = scene.image.layers(), f"storm-{secrets.token_hex(4)}"
     host, _, port = scene.registry.address.rpartition(":")
-    after_bytes = int(max(layers.values()) * chance.uniform(0.2, 0.8))
-    lost = "reject with icmp type host-unreachable" if len(layers) == 1 and chance.random() < 0.75 else "drop"
+    after_bytes = int(max(layers.values()) * rng.uniform(0.2, 0.8))
+    lost = "reject with icmp type host-unreachable" if len(layers) == 1 and rng.random() < 0.75 else "drop"
     rules = f"""table ip {table} {{
         quota before {{ over {after_bytes} bytes; }}
         chain down {{ type filter hook input priority 0; ip saddr {host} tcp sport {port} quota name before drop; }}
@@ -138,18 +139,18 @@ async def uplink_lost(scene: Scene, chance: Random) -> AsyncGenerator[None]:
         await asyncio.sleep(seconds)
         await asyncio.gather(*(node.run("nft", f"delete table ip {table}") for node in nodes))
 
-    restoring = asyncio.create_task(restore(chance.uniform(*UPLINK_LOST_S)))
+    restoring = asyncio.create_task(restore(rng.uniform(*UPLINK_LOST_S)))
     yield
     await restoring
 
 
 @asynccontextmanager
-async def few_descriptors(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """An agent can open only some files and connections more."""
-    agent, free = scene.victim(chance), chance.randint(0, 12)
+async def few_descriptors(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """An agent can open only a few more files and connections."""
+    agent, free = scene.victim(rng), rng.randint(0, 12)
     pid = agent.process.pid
     used = {int(each.name) for each in Path(f"/proc/{pid}/fd").iterdir()}
-    # Not fewer than it has open: `poll` fails with a limit below the number of what it is asked about.
+    # The limit must cover the open descriptors, because `poll` fails if it is given more of them than the limit.
     limits = range(len(used), DESCRIPTORS_MAX)
     limit = next(limit for limit in limits if limit - sum(each < limit for each in used) >= free)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, DESCRIPTORS_MAX))
@@ -161,45 +162,45 @@ async def few_descriptors(scene: Scene, chance: Random) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def few_threads(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """An agent can start no more threads, or one or two."""
-    with task_limit(scene.victim(chance).process.pid, chance.randint(0, 2)):
+async def few_threads(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """An agent can start at most two more threads."""
+    with task_limit(scene.victim(rng).process.pid, rng.randint(0, 2)):
         yield
 
 
 @asynccontextmanager
-async def file_truncated(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """A node that has the image lost the end of one of its files, or all of it."""
+async def file_truncated(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """On a node that has the image, one of its files loses its end or all of its content."""
     if not scene.holders:
         yield
         return
-    agent = chance.choice(scene.holders)
-    digest = chance.choice(sorted(scene.image.objects()))
+    agent = rng.choice(scene.holders)
+    digest = rng.choice(sorted(scene.image.objects()))
     file = agent.node.content_dir / "blobs" / digest.algorithm / digest.hex
-    os.truncate(file, int(file.stat().st_size * chance.choice([0, 0.5, 0.99])))
+    os.truncate(file, int(file.stat().st_size * rng.choice([0, 0.5, 0.99])))
     yield
     scene.holders.remove(agent)
     await agent.node.remove(scene.image.name)
 
 
 @asynccontextmanager
-async def registry_refuses(scene: Scene, chance: Random) -> AsyncGenerator[None]:
-    """The registry answers everybody with an error, or only the agents."""
-    status = chance.choice([429, 500, 502, 503])
-    headers = chance.choice([{}, {"Retry-After": "3600"}]) if status in {429, 503} else {}
-    with scene.registry.refusing(status, headers, chance.choice(["", "skvaller"])):
+async def registry_refuses(scene: Scene, rng: Random) -> AsyncGenerator[None]:
+    """The registry responds with an error, either to all clients or only to the agents."""
+    status = rng.choice([429, 500, 502, 503])
+    headers = rng.choice([{}, {"Retry-After": "3600"}]) if status in {429, 503} else {}
+    with scene.registry.refusing(status, headers, rng.choice(["", "skvaller"])):
         yield
 
 
 @asynccontextmanager
-async def agents_refused_midway(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def agents_refused_midway(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """While layers arrive, the registry starts to answer the agents' further requests with an error."""
-    with scene.registry.refusing(chance.choice([429, 500, 503]), {}, "skvaller"):
+    with scene.registry.refusing(rng.choice([429, 500, 503]), {}, "skvaller"):
         yield
 
 
 @asynccontextmanager
-async def registry_down(scene: Scene, chance: Random) -> AsyncGenerator[None]:
+async def registry_down(scene: Scene, rng: Random) -> AsyncGenerator[None]:
     """The registry refuses connections."""
     await scene.registry.stop()
     yield
@@ -231,11 +232,11 @@ LASTING = (
     "registry down",
     "uplink lost",
 )
-"""They begin before the pulls, in this order, so that the pulls with and without the mirror meet the same."""
+"""Faults that start before the pulls, in this order, so that they affect pulls with and without the mirror alike."""
 
 
 def possible() -> list[str]:
-    """The faults that can be made on this machine."""
+    """Return the faults that this machine can inject."""
     return [name for name in FAULTS if name != "few threads" or can_limit("pids")]
 
 
@@ -253,7 +254,7 @@ def _filled(ballast: Path) -> Iterator[None]:
 
 @asynccontextmanager
 async def _dropping(agents: list[Agent], packets: str) -> AsyncGenerator[None]:
-    """Let these nodes lose the packets that come to them and match, without a word."""
+    """Silently drop the incoming packets that match `packets` on these nodes."""
     table = f"storm-{secrets.token_hex(4)}"
     rules = f"add table inet {table}; add chain inet {table} in {{ type filter hook input priority 0; }}; "
     for agent in agents:

@@ -18,29 +18,29 @@ from tests.storm.scene import Scene
 HOLDERS_MAX = 2
 PULL_S_MAX = 90.0
 LATE_S_MAX = 1.0
-"""How long after the pulls began a fault may come."""
+"""The longest delay before a fault starts, once the pulls have begun."""
 LOG_CHARACTERS = 2000
 
 
 @dataclass
 class Round:
-    """What came of a round: seconds by node, or what the runtime said; None is the node without the mirror."""
+    """The result of a round. `pulls` has each node's seconds or error message, and the key None is the control node."""
 
     faults: list[str]
     pulls: dict[str | None, float | str] = field(default_factory=dict)
     wrong: list[Ending] = field(default_factory=list)
-    """Bytes that a client beside the runtimes was given, and that are not the object's."""
+    """Responses in which a client next to the runtimes received wrong bytes."""
     ended: dict[str, str] = field(default_factory=dict)
-    """Agents that had ended by themselves since the round before began, and the end of their logs."""
+    """The agents that exited on their own since the previous round began, with the tails of their logs."""
 
     @property
     def alone_s(self) -> float | None:
-        """What the pull without the mirror took; None when it failed."""
+        """The seconds that the pull without the mirror took, or None if it failed."""
         alone = self.pulls[None]
         return None if isinstance(alone, str) else alone
 
     def __str__(self) -> str:
-        """The round on a line."""
+        """Summarize the round on one line."""
         shown = [
             f"{node or 'alone'} {'failed' if isinstance(took, str) else f'{took:.1f} s'}"
             for node, took in self.pulls.items()
@@ -50,29 +50,29 @@ class Round:
 
 async def play(scene: Scene, seed: str, faults: list[str]) -> Round:
     """Play a round; the same seed draws the same image, holders and faults."""
-    chance = Random(seed)
-    scene.image = chance.choice(scene.images)
-    drawn = chance.sample(faults, min(len(faults), chance.choice([1, 1, 2])))
+    rng = Random(seed)
+    scene.image = rng.choice(scene.images)
+    drawn = rng.sample(faults, min(len(faults), rng.choice([1, 1, 2])))
     outcome = Round(sorted(drawn, key=lambda name: name not in LASTING))
     for agent in scene.agents:
         if not agent.process.running:
             outcome.ended[agent.node.name] = agent.process.log()[-LOG_CHARACTERS:]
             await agent.start()
     scene.well = list(scene.agents)
-    scene.holders = chance.sample(scene.agents, chance.randint(0, HOLDERS_MAX))
+    scene.holders = rng.sample(scene.agents, rng.randint(0, HOLDERS_MAX))
     await asyncio.gather(*(agent.node.pull(scene.image.name) for agent in scene.holders))
     asking = [agent.node for agent in scene.agents if agent not in scene.holders]
     async with AsyncExitStack() as stack:
         for name in LASTING:
             if name in outcome.faults:
-                await stack.enter_async_context(FAULTS[name](scene, chance))
+                await stack.enter_async_context(FAULTS[name](scene, rng))
         pulls = {None: scene.control} | {node.name: node for node in asking}
         pulling = asyncio.gather(*(_pull(node, scene.image) for node in pulls.values()))
-        beside = asyncio.create_task(_look(chance.choice(asking), scene.image))
+        beside = asyncio.create_task(_witness(rng.choice(asking), scene.image))
         for name in outcome.faults:
             if name not in LASTING:
-                await asyncio.sleep(chance.uniform(0, LATE_S_MAX))
-                await stack.enter_async_context(FAULTS[name](scene, chance))
+                await asyncio.sleep(rng.uniform(0, LATE_S_MAX))
+                await stack.enter_async_context(FAULTS[name](scene, rng))
         outcome.pulls = dict(zip(pulls, await pulling, strict=True))
         outcome.wrong = [ending for ending in await beside if ending.status == 200 and not ending.right]
     await asyncio.gather(*(node.remove(scene.image.name) for node in [scene.control, *(a.node for a in scene.agents)]))
@@ -88,8 +88,8 @@ async def _pull(node: Node, image: Image) -> float | str:
     return f"without {sorted(missing)}" if missing else took_s
 
 
-async def _look(node: Node, image: Image) -> list[Ending]:
-    """What a plain client is given of the layers by the node's agent."""
+async def _witness(node: Node, image: Image) -> list[Ending]:
+    """Fetch the layers from the node's agent with a plain client, and return how each response ended."""
     program = (sys.executable, "-m", "tests.integration.witness", str(CLIENT_PORT), image.name.rpartition(":")[0])
     lines = await node.run(*program, image.layout, "", *map(str, image.layers()), environment={"PYTHONPATH": str(ROOT)})
     return [Ending(**json.loads(line)) for line in lines.splitlines()]

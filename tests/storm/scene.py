@@ -1,4 +1,4 @@
-"""The nodes of a storm: those with an agent, and one without."""
+"""Sets up the nodes of a storm: several with an agent, and one control node without."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ SMALL_DISK = "16m"
 RUNTIME_DISK = "256m"
 """The file system of each containerd's content store; a fault can shrink it."""
 IMAGES = ([40_000, 300_000, 9_000_000], [12_000_000], [1_000_000, 1_000_000, 1_000_000, 2_000_000], [20_000, 5_000_000])
-"""Sizes of the layers: small ones are verified before they are passed on, large ones pass by."""
+"""The layer sizes of each image. Small layers are verified before they are served, and large ones are streamed."""
 IN_PIECES = ([12_000_000, 300_000], [9_000_000, 11_000_000], [15_000_000])
 START_S_MAX = 180
 PIECE_BYTES = 1 << 20
 RANGES = ("--registry-connections", "16")
 """The lab's registry does not redirect, so it gets ranges only with this setting."""
 MBIT = 100
-"""How fast links are where layers come in pieces: a layer takes a second, in which others can ask for it."""
+"""The link speed for storms with pieces or ranges. A layer then takes a second, in which other nodes can request it."""
 
 
 @dataclass
 class Scene:
-    """All that a fault can happen to. `holders` are the nodes that have the image of this round from the start."""
+    """Everything that a fault can affect. `holders` are the nodes that already have this round's image."""
 
     registry: Registry
     agents: list[Agent]
@@ -44,19 +44,19 @@ class Scene:
     image: Image
     holders: list[Agent] = field(default_factory=list)
     well: list[Agent] = field(default_factory=list)
-    """Those to which nothing has happened in this round."""
+    """The agents that no fault has hit in this round."""
 
-    def victim(self, chance: Random) -> Agent:
-        """One of those that are well, which is not from now on: each agent has one trouble at a time."""
-        return self.well.pop(chance.randrange(len(self.well)))
+    def victim(self, rng: Random) -> Agent:
+        """Pick an agent and remove it from `well`, so that each agent has at most one fault at a time."""
+        return self.well.pop(rng.randrange(len(self.well)))
 
 
 @asynccontextmanager
 async def opened(nodes: int, *, pieces: bool, ranges: bool = False) -> AsyncGenerator[Scene]:
-    """A cluster of so many nodes with agents, and the one without; everything ends with it.
+    """Run a cluster of `nodes` nodes with agents, and the control node.
 
-    With `pieces` all layers are so large, to these agents, that nodes give each other pieces of them.
-    With `ranges` the agents download all layers from the registry in parallel ranges.
+    With `pieces`, the agents' thresholds are lowered so that they exchange the layers in pieces. With `ranges`, the
+    agents download all layers from the registry in parallel ranges.
     """
     require("mount", "nft")
     with tempfile.TemporaryDirectory(prefix="skvaller-storm-") as work:
@@ -96,7 +96,7 @@ async def _cluster(
 
 
 def small_disk(agent: Agent) -> str:
-    """Where its small file system is."""
+    """Return the mount point of the agent's small file system."""
     return str(agent.node.directory / "small")
 
 

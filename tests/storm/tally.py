@@ -1,4 +1,4 @@
-"""What came of a storm, in numbers."""
+"""Sums up the results of a storm's rounds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.storm.rounds import Round
 
 
 class Tally:
-    """Counts rounds. `failures` are the pulls that would have worked without the mirror, and the wrong bytes."""
+    """Counts rounds. `failures` lists wrong bytes, and failed pulls that would have worked without the mirror."""
 
     def __init__(self, seed: str) -> None:
         self._seed = seed
@@ -41,7 +41,7 @@ class Tally:
         ]
 
     def __str__(self) -> str:
-        """The table."""
+        """Format the results as a table."""
         worst = max((max(extra) for extra in self._extra_s.values()), default=0.0)
         lines = [
             f"\nseed {self._seed}: {self._rounds} rounds, {self._pulls} pulls through the mirror",

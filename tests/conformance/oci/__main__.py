@@ -1,14 +1,16 @@
-"""The OCI distribution specification's own conformance suite, against agents: `python -m tests.conformance.oci`.
+"""Runs the OCI distribution specification's conformance suite against agents: `python -m tests.conformance.oci`.
 
-A mirror is read-only, so the suite is told what there is (`OCI_RO_DATA_*`) and pulls and lists it: through agents whose
-store is an image layout or a real containerd and has it, through agents whose store stays empty and that take all from
-the registry or from their peers, and once the registry has been stopped. It runs twice on each, as podman asks and as
-containerd does: with the registry in the path, and with `ns` (see `naming`). What each run gave is counted, and must
-have come from where it says. In this mode the suite looks at statuses, headers and lists; that the bytes are right is
-for `test_registry`. Then the whole suite runs against `skvaller.internal` (see `pushing`).
+A mirror is read-only, so the suite is told which objects exist (`OCI_RO_DATA_*`), and pulls and lists them. It runs
+against agents that have everything in an image layout or a real containerd, against agents with an empty store that
+fetch from the registry or from peers, and again after the registry has stopped.
 
-Suite, registry and containerd are Go programs from the module proxy, built once and kept in the user's cache directory.
-Needs root and the lab's tools.
+Each run happens twice: with the registry in the path, as podman sends it, and in `ns`, as containerd does (see
+`naming`). The bytes served in each run must have come from the expected sources. In this mode the suite checks
+statuses, headers and lists, while `test_registry` checks the bytes. Finally the whole suite runs against
+`skvaller.internal` (see `pushing`).
+
+The suite, the registry and containerd are Go programs from the module proxy, built once and kept in the user's cache
+directory. This needs root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -51,21 +53,21 @@ FORMS: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
     "by path": ((), str(REPOSITORY)),
     "with ns": (NAMING, REPOSITORY.name),
 }
-"""How the registry is named: what runs the suite, and the repository that it is told."""
+"""The two ways to name the registry, each with the suite's command prefix and the repository to test."""
 
 UNKNOWN_WITHOUT_A_REGISTRY: Final = frozenset(
     {"empty/referrers", "missing-manifest/by-digest", "missing-manifest/by-tag"}
 )
-"""These ask for what does not exist. While the registry is away an agent does not know that, and answers 503."""
+"""These tests request objects that do not exist. Without the registry an agent cannot know that, and returns 503."""
 UNKNOWN_TO_AN_EMPTY_STORE: Final = frozenset({"read-only/referrers"})
-"""While the registry is away, an agent's own store says what refers to something."""
+"""Without the registry, an agent lists referrers only from its own store."""
 
-_GIVEN = re.compile(r'^skvaller_content_bytes_total\{face="client",.*source="(\w+)"\} (\S+)$', re.MULTILINE)
+_SERVED = re.compile(r'^skvaller_content_bytes_total\{face="client",.*source="(\w+)"\} (\S+)$', re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """An agent to run the suite on, where what it gives may come from, and the tests that fail as they should."""
+    """One run of the suite: the agent, the sources that it may serve from, and the tests that are expected to fail."""
 
     title: str
     agent: Agent
@@ -74,7 +76,7 @@ class Run:
 
 
 async def main() -> int:
-    """Build, run and report; returns the exit code: 0 when nothing failed."""
+    """Build the programs, run the suite and print the results. Return 0 if nothing failed."""
     try:
         program = build_suite()
         registry = olareg.build()
@@ -103,7 +105,7 @@ async def main() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Agents:
-    """Of four nodes; a layout that may keep nothing stays empty, as does a containerd that pulls nothing."""
+    """The four agents. A layout with a size limit of 0 stays empty, and so does a containerd that pulls nothing."""
 
     layout: Agent
     empty_layout: Agent
@@ -131,7 +133,7 @@ async def _start_agents(lab: Lab, url: str) -> Agents:
 
 
 async def _all_pass(suite: Suite, agents: Agents, url: str, upstream: AsyncExitStack) -> bool:
-    # What a transfer brought is kept for some seconds, for who asks next: here, or on a node that asks here.
+    # A finished transfer is kept for some seconds, and may serve the next request on this node or from a peer.
     from_registry = frozenset({"upstream", "in_flight", "peer_in_flight"})
     from_store, from_peers = frozenset({"store"}), frozenset({"peer", "in_flight"})
     passed = [
@@ -160,7 +162,9 @@ async def _all_pass(suite: Suite, agents: Agents, url: str, upstream: AsyncExitS
 
 
 async def _pages_follow(node: Node) -> bool:
-    """Whether the registry's pages of tags lead on through the agent: the suite does not follow a `Link`."""
+    """Return whether paging through the tags works through the agent. The suite itself does not follow `Link`
+    headers.
+    """
     listings = [
         await tag_pages(node, f"/v2/{first}")
         for first in (f"{REPOSITORY}/tags/list?n=3", f"{REPOSITORY.name}/tags/list?n=3&ns={REPOSITORY.registry}")
@@ -170,7 +174,7 @@ async def _pages_follow(node: Node) -> bool:
 
 
 async def _pull_all(node: Node, url: str, things: Published) -> None:
-    """Let a containerd fetch everything, without unpacking it."""
+    """Make a containerd fetch everything, without unpacking it."""
     node.add_registry(REPOSITORY.registry, url)
     for name in (*(f":{tag}" for tag in TAGS), *(f"@{digest}" for digest in things.manifests)):
         options = ("--all-platforms", "--hosts-dir", str(node.certs_d))
@@ -179,7 +183,7 @@ async def _pull_all(node: Node, url: str, things: Published) -> None:
 
 
 async def _known_everywhere(agents: Agents, things: Published) -> None:
-    """Wait until all know that two nodes have everything."""
+    """Wait until all agents know that two nodes have everything."""
     pairs = 2 * (len(things.manifests) + len(things.blobs) + len(TAGS))
 
     async def known() -> bool:
@@ -191,7 +195,7 @@ async def _known_everywhere(agents: Agents, things: Published) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """The program, what it is told that there is, and a directory for its reports. `left_out` counts cases by name."""
+    """The suite's program, the published objects, and a directory for its reports. `left_out` counts disabled tests."""
 
     program: Path
     things: Published
@@ -199,24 +203,24 @@ class Suite:
     left_out: dict[str, int] = field(default_factory=dict)
 
     async def passes(self, run: Run) -> bool:
-        """Run it in both forms and print what came of it; returns whether all was as it should be."""
+        """Run the suite in both `FORMS` and print the results. Return whether they were as expected."""
         return all([await self._passes(run, form) for form in FORMS])
 
     async def _passes(self, run: Run, form: str) -> bool:
-        before = await _given(run.agent)
+        before = await _served_bytes(run.agent)
         report = await self._report(run.agent, form)
-        given = await _given(run.agent) - before
-        sources = set(given - self._from_anywhere())
+        served = await _served_bytes(run.agent) - before
+        sources = set(served - self._from_anywhere())
         outcomes = read_outcomes(report)
         total = Counter(outcome for _, outcome in outcomes.elements())
         counts = ", ".join(f"{number} {outcome}" for outcome, number in sorted(total.items()))
-        amounts = ", ".join(f"{number:,} from {source}" for source, number in sorted(given.items()))
+        amounts = ", ".join(f"{number:,} from {source}" for source, number in sorted(served.items()))
         sys.stdout.write(f"{run.title}, {form}: {counts}; bytes: {amounts}\n")
         for (name, outcome), number in outcomes.items():
             if outcome == "Disabled":
                 self.left_out[name] = number
             elif outcome != "Pass":
-                reason = ", as the registry is away and nobody here can know" if name in run.failing else ""
+                reason = ", expected while the registry is down" if name in run.failing else ""
                 sys.stdout.write(f"  {outcome}{reason}: {name} (x{number})\n")
         sys.stdout.flush()
         failed = {name for name, outcome in outcomes if outcome not in {"Pass", "Disabled"}}
@@ -226,7 +230,9 @@ class Suite:
         return passed
 
     def _from_anywhere(self) -> Counter[str]:
-        """Bytes that need no holder: every agent knows the empty config, and coordinators hand over the smallest."""
+        """Return the bytes that need no holder. Every agent knows the empty config, and coordinators pass on tiny
+        blobs.
+        """
         blobs = self.things.blobs.values()
         return Counter(
             store=sum(len(data) for data in blobs if data == b"{}"),
@@ -240,7 +246,7 @@ class Suite:
             *runner,
             self.program,
             env=os.environ | {"PYTHONPATH": str(ROOT)} | self._configuration(repository),
-            cwd=self.work,  # its reports go there, and there is no configuration of somebody else's
+            cwd=self.work,  # its reports go there, and it finds no stray configuration file
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
         )
@@ -250,7 +256,7 @@ class Suite:
         finally:
             if process.returncode is None:
                 process.kill()
-        # Its exit code says nothing: without pushes it crashes over the reports that it writes after this one.
+        # The exit code is useless: without pushes the suite crashes while writing its other reports, after this one.
         return output.decode()
 
     def _configuration(self, repository: str) -> dict[str, str]:
@@ -259,7 +265,7 @@ class Suite:
             REGISTRY: f"{LOOPBACK}:{CLIENT_PORT}",
             "OCI_TLS": "disabled",
             "OCI_REPO1": repository,
-            # Not of manifests: it looks for that in answers that it keeps of what it pushed alone.
+            # Not for manifests, where the suite checks this header only in responses for objects that it pushed itself.
             "OCI_API_BLOBS_DIGEST_HEADER": "true",
             **{f"OCI_API_{name}": "false" for name in switched_off},
             "OCI_RO_DATA_TAGS": " ".join(TAGS),
@@ -269,12 +275,12 @@ class Suite:
         }
 
 
-async def _given(agent: Agent) -> Counter[str]:
-    """How many bytes an agent has given to its clients, by where it had them from."""
-    given = Counter[str]()
-    for source, value in _GIVEN.findall(await agent.fetch("metrics") or ""):
-        given[source] += int(float(value))
-    return given
+async def _served_bytes(agent: Agent) -> Counter[str]:
+    """Return how many bytes an agent has served to its clients, by source."""
+    served = Counter[str]()
+    for source, value in _SERVED.findall(await agent.fetch("metrics") or ""):
+        served[source] += int(float(value))
+    return served
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Runs a command whose requests to a registry say which registry they mean, as containerd's do to a mirror.
+"""Runs a command and adds the registry's name to its requests, as containerd does when it talks to a mirror.
 
     python -m tests.conformance.oci.naming NAME COMMAND...
 
-The command's `OCI_REGISTRY` leads to a proxy on loopback that adds `ns=NAME` to the target of each request, and passes
-on all other bytes in both directions as they come. The requests must have no bodies.
+The command's `OCI_REGISTRY` points at a loopback proxy, which adds `ns=NAME` to the query of each request and forwards
+all other bytes unchanged. The requests must have no bodies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ READ_BYTES: Final = 65536
 
 
 async def main(name: str, command: list[str]) -> int:
-    """Run it; returns its exit code."""
-    server = await asyncio.start_server(partial(_pass_on, name), LOOPBACK, 0)
+    """Run the command behind the proxy, and return its exit code."""
+    server = await asyncio.start_server(partial(_forward_requests, name), LOOPBACK, 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
         environment = os.environ | {REGISTRY: f"{LOOPBACK}:{port}"}
@@ -30,11 +30,11 @@ async def main(name: str, command: list[str]) -> int:
         return await process.wait()
 
 
-async def _pass_on(name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _forward_requests(name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     host, _, port = os.environ[REGISTRY].partition(":")
     answers, requests = await asyncio.open_connection(host, int(port))
     with closing(writer), closing(requests):
-        answering = asyncio.create_task(_pass_back(answers, writer))
+        answering = asyncio.create_task(_forward_responses(answers, writer))
         try:
             while True:
                 requests.write(named(await reader.readuntil(b"\r\n\r\n"), name))
@@ -42,7 +42,7 @@ async def _pass_on(name: str, reader: asyncio.StreamReader, writer: asyncio.Stre
             answering.cancel()
 
 
-async def _pass_back(answers: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _forward_responses(answers: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer):
         while data := await answers.read(READ_BYTES):
             writer.write(data)
@@ -50,7 +50,7 @@ async def _pass_back(answers: asyncio.StreamReader, writer: asyncio.StreamWriter
 
 
 def named(head: bytes, name: str) -> bytes:
-    """The head of a request, with the registry's name in its query."""
+    """Return the request line and headers, with the registry's name added to the query."""
     line, _, rest = head.partition(b"\r\n")
     method, target, version = line.split(b" ")
     assert method in {b"GET", b"HEAD"}, f"{method!r} may have a body"

@@ -1,4 +1,4 @@
-"""What the conformance run publishes: images and artifacts by sha256 and by sha512, small and large."""
+"""Builds the test data for the conformance run: small and large images and artifacts, by sha256 and by sha512."""
 
 from __future__ import annotations
 
@@ -14,36 +14,38 @@ CONFIG_TYPE: Final = "application/vnd.oci.image.config.v1+json"
 LAYER_TYPE: Final = "application/vnd.oci.image.layer.v1.tar"
 ARTIFACT_TYPE: Final = "application/vnd.example.sbom.v1+json"
 LAYER_BYTES: Final = (100_000, 9_000_000)
-"""One that is verified before it is given, and one that is too large for that."""
+"""One layer that is verified before it is served, and one that is too large for that."""
 
 Json = dict[str, Any]
 
 
 @dataclass
 class Published:
-    """Objects in the order of their pushes, manifests with their media type; `subjects` are what others refer to."""
+    """The objects to push, in order. Manifests come with their media type. `subjects` are the manifests with
+    referrers.
+    """
 
     blobs: dict[Digest, bytes] = field(default_factory=dict)
     manifests: dict[Digest, tuple[str, bytes]] = field(default_factory=dict)
     subjects: list[Digest] = field(default_factory=list)
 
     def add_blob(self, data: bytes, media_type: str, algorithm: str) -> Json:
-        """Returns its descriptor."""
+        """Add a blob and return its descriptor."""
         digest = Digest.of(data, algorithm)
         self.blobs[digest] = data
         return _descriptor(media_type, digest, data)
 
     def add_manifest(self, document: Json, algorithm: str) -> Json:
-        """Returns its descriptor."""
+        """Add a manifest and return its descriptor."""
         data = json.dumps(document).encode()
         digest, media_type = Digest.of(data, algorithm), document["mediaType"]
         self.manifests[digest] = media_type, data
         return _descriptor(media_type, digest, data)
 
     def add_image(self, architecture: str, algorithm: str) -> Json:
-        """An image with layers of random bytes: nobody unpacks them."""
-        chance = random.Random(f"{architecture} {algorithm}")
-        layers = [self.add_blob(chance.randbytes(size), LAYER_TYPE, algorithm) for size in LAYER_BYTES]
+        """Add an image. Its layers are random bytes, since they are never unpacked."""
+        rng = random.Random(f"{architecture} {algorithm}")
+        layers = [self.add_blob(rng.randbytes(size), LAYER_TYPE, algorithm) for size in LAYER_BYTES]
         config = json.dumps({"architecture": architecture, "os": "linux"}).encode()
         document = {
             "schemaVersion": 2,
@@ -54,11 +56,11 @@ class Published:
         return self.add_manifest(document, algorithm) | {"platform": {"architecture": architecture, "os": "linux"}}
 
     def add_index(self, manifests: list[Json], algorithm: str) -> Json:
-        """An index of images."""
+        """Add an index of images."""
         return self.add_manifest({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}, algorithm)
 
     def add_artifact(self, subject: Json, algorithm: str) -> None:
-        """An artifact without an image, that refers to `subject`: its layer is JSON, its config empty."""
+        """Add an artifact that refers to `subject`, with a JSON layer and an empty config."""
         document = {
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
@@ -72,7 +74,9 @@ class Published:
 
 
 def published() -> tuple[Published, Digest]:
-    """An index of two images and an artifact that refers to it, by either algorithm; and the index by sha256."""
+    """Build, for each algorithm, an index of two images and an artifact that refers to it. Also return the sha256
+    index.
+    """
     things = Published()
     indexes = []
     for algorithm in ("sha256", "sha512"):
