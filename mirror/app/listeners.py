@@ -69,7 +69,7 @@ def create_client_listeners(
         Middleware(DockerReferrersMiddleware, sources.upstream),
     ]
     served = Lookups(WithinLimits(source, agent.descriptors), sources.pods)
-    create = partial(create_registry, served, observer, lists=lists)
+    create = partial(create_registry, served, observer, lists=lists, lag_s=sources.pace.lag_s)
     for_all = create([*loopback, *push.middleware, *push.guard_token(sources.upstream)])
     switches = control_routes(
         agent.live,

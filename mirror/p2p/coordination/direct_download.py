@@ -9,6 +9,10 @@ the registry, at the same offset. That costs another copy, which no node can fol
 | another node has just left the blob to its runtime | stays, for the same reason |
 | the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
 | otherwise | goes to the runtime |
+
+An agent without the lease needs no permission, because its download from the registry costs a copy anyway. So when an
+overloaded agent has waited too long for its peers, the runtime falls back in its place. The agent might start too late
+for the runtime, and then both would download the blob.
 """
 
 from __future__ import annotations
@@ -19,10 +23,13 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import NotFoundError
+from mirror.core.oci import Kind
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination.messages import Claim, Lead, Scope
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from mirror.core.content.source import Request
     from mirror.core.oci import Digest
     from mirror.p2p.coordination.claims import Claims
@@ -43,9 +50,11 @@ class DirectDownloads:
     """The blobs that this agent has left to its runtime.
 
     Each blob is left only once. If the runtime cannot reach the registry, its next attempt goes through the agent.
+    `has_registry` is false for a name that has no working registry behind it, such as that of pushed images.
     """
 
-    def __init__(self, claims: Claims) -> None:
+    def __init__(self, claims: Claims, has_registry: Callable[[str], bool]) -> None:
+        self._has_registry = has_registry
         self._claims = claims
         self._refused_until: dict[Digest, float] = {}
 
@@ -56,20 +65,25 @@ class DirectDownloads:
             self._refused_until[request.digest] = now + REFUSED_S
             raise NotFoundError(REASON)
 
-    def is_possible(self, request: Request, left_s: float) -> bool:
+    def is_possible(self, request: Request, left_s: float = inf) -> bool:
         """Whether the client could take over a download that needs `left_s` more seconds, and would gain from it."""
         can_fall_back = request.user_agent.startswith(FALLS_BACK) and not request.all_or_nothing
-        return can_fall_back and left_s >= LEFT_S_MIN and request.digest not in self._refused_until
+        is_new = request.kind is Kind.BLOB and request.digest not in self._refused_until
+        return can_fall_back and is_new and left_s >= LEFT_S_MIN and self._has_registry(request.repository.registry)
 
-    async def start(self, request: Request) -> bool:
-        """Ask the coordinators. If they agree, return True: the caller must then end its download."""
+    async def leave_if_allowed(self, request: Request) -> bool:
+        """Ask the coordinators, and `leave` the blob if they agree. The caller must then end its download."""
         name, roster = object_name(request.repository.registry, request.digest), self._claims.roster()
         for scope in Scope if roster.zoned else [Scope.CLUSTER]:
             claim = Claim(scope, name, slow=roster.me.name, trial=True, limited=True)
             if await self._claims.claim(claim) != Lead(escape=True):
                 return False
+        self.leave(request)
+        return True
+
+    def leave(self, request: Request) -> None:
+        """Leave the blob to the runtime, without asking a coordinator."""
         self._refused_until[request.digest] = asyncio.get_running_loop().time() + REFUSED_S
         if len(self._refused_until) > BLOBS_MAX:
             del self._refused_until[next(iter(self._refused_until))]
         log.info("the agent is short of CPU, so the runtime downloads the rest of %s itself", request.digest)
-        return True

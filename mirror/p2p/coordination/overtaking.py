@@ -302,7 +302,7 @@ class Overtaking:
         async with asyncio.timeout(REGISTRY_S):
             response = await WithAnonymousToken(routes.upstream, routes.get_token).open(probe)
         await response.body.aclose()
-        if response.origin == "upstream" and await routes.direct.start(self._request):
+        if response.origin == "upstream" and await routes.direct.leave_if_allowed(self._request):
             self._is_left_to_runtime = True
             download.stream.leave()
 

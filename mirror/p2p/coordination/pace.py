@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 AHEAD_BYTES_MAX: Final = 2**62
 """Stands for a complete blob in a message."""
+LAG_SHARE: Final = 0.3
+"""Relates the delay of one request to `Health.allowance_s`. With 1 % of a core, a request was delayed by 3 s."""
 
 
 class Pace:
@@ -42,6 +44,14 @@ class Pace:
     def is_slow(self) -> bool:
         """Whether downloaders should try other nodes first: one recently left this node, or it is short of CPU."""
         return self.health.is_slow_itself(self._clock()) or self.cpu.is_short
+
+    def lag_s(self) -> float:
+        """Estimate how long a request and its response wait for this agent's event loop. It is 3 s at most."""
+        return LAG_SHARE * self.health.allowance_s(self._clock())
+
+    def is_overloaded(self) -> bool:
+        """Whether this agent is short of CPU, or its event loop lags badly for any other reason."""
+        return self.cpu.is_short or self.health.is_lagging(self._clock())
 
     def answer(self, look: Look) -> Seen:
         """Answer a downloader's question."""

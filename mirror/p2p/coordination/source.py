@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from mirror.core.content.gaps import Gaps
     from mirror.core.content.source import Request, Source
-    from mirror.core.cpu import CpuWatch
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
     from mirror.p2p.coordination.anonymous_token import GetToken
@@ -45,6 +44,8 @@ PROGRESS_S: Final = 0.1
 """How often the plan hears of bytes that come from the registry."""
 CPU_CHECK_S: Final = 1.0
 """How often a leader that is short of CPU considers leaving the download to its runtime."""
+OVERLOADED_S: Final = 10.0
+"""An overloaded agent that has waited this long for its peers does not fall back itself (see `direct_download`)."""
 AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
@@ -70,7 +71,7 @@ class Herd:
 
     `hands_over` says whether coordinators may hand the small objects of a registry to any member, and `out_of_reach`
     whether a member cannot serve this node (`mirror.p2p.peers.probes`). The other arguments are for leaving a slow
-    uploader; see `Routes`.
+    uploader; see `Routes` and `DirectDownloads`.
     """
 
     def __init__(
@@ -88,10 +89,11 @@ class Herd:
         get_token: GetToken | None = None,
         received_bytes: Callable[[], int] = int,
         replace_relay: Callable[[Request], Awaitable[bool]] | None = None,
+        has_registry: Callable[[str], bool] = lambda _: True,
     ) -> None:
         self._pace = pace or Pace(lambda _object, _position: 0.0, time.monotonic)
         self._rates = self._pace.health.rates
-        self._direct = DirectDownloads(claims)
+        self._direct = DirectDownloads(claims, has_registry)
         self._peers = peers
         self._upstream = upstream
         self._index = index
@@ -204,7 +206,7 @@ class Herd:
             claims=self._claims,
             rate_limits=self._rate_limits,
             ask_uploader=overtaking.ask_uploader,
-            cpu=self._pace.cpu,
+            pace=self._pace,
             direct=self._direct,
         )
         content = await driver.run(plan.Tick())
@@ -280,10 +282,12 @@ class _Driver:
         claims: Claims,
         rate_limits: _RateLimits,
         ask_uploader: AskUploader,
-        cpu: CpuWatch,
+        pace: Pace,
         direct: DirectDownloads,
     ) -> None:
-        self._cpu = cpu
+        self._pace = pace
+        self._began_at = _now()
+        self._is_from_registry = False
         self._direct = direct
         self._checked: tuple[float, int] | None = None  # the time and the position of the last CPU check
         self._ask_uploader = ask_uploader
@@ -322,18 +326,31 @@ class _Driver:
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
         self._progress_at, self._rest = now + PROGRESS_S, range(position, stop)
-        await self._check_cpu(position, stop, now)
+        if self._is_from_registry:
+            await self._check_cpu(position, stop, now)
         lease = self.leases.get(Scope.CLUSTER)
         return await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
 
     async def _check_cpu(self, position: int, stop: int, now: float) -> None:
         """Raise `NoSourceLeftError` if the runtime is to download the rest itself."""
         checked_at, before = self._checked = self._checked or (now, position)
-        if now - checked_at >= CPU_CHECK_S and self._cpu.is_short and position > before:
+        if now - checked_at >= CPU_CHECK_S and self._pace.cpu.is_short and position > before:
             self._checked = now, position
             left_s = (stop - position) * (now - checked_at) / (position - before)
-            if self._direct.is_possible(self._request, left_s) and await self._direct.start(self._request):
-                raise NoSourceLeftError(direct_download.REASON)
+            if not self._direct.is_possible(self._request, left_s):
+                return
+            if not self.leases:
+                self._direct.leave(self._request)
+            elif not await self._direct.leave_if_allowed(self._request):
+                return
+            raise NoSourceLeftError(direct_download.REASON)
+
+    def _check_overload(self) -> None:
+        """Raise `NotFoundError` if this agent is overloaded, and the runtime is to fall back in its place."""
+        is_late = self._plan.state is State.FALLBACK and not self.leases and _now() - self._began_at >= OVERLOADED_S
+        if is_late and self._pace.is_overloaded() and self._direct.is_possible(self._request):
+            self._direct.leave(self._request)
+            raise NotFoundError(direct_download.REASON)
 
     async def _carry_out(self, action: plan.Action) -> plan.Event | None:
         request = self._request
@@ -346,6 +363,7 @@ class _Driver:
             case plan.AskCoordinator():
                 return await self._ask_coordinator(action)
             case plan.OpenRegistry() | plan.ProbeRegistry():
+                self._check_overload()
                 return await self._ask_registry(action)
             case plan.Hold(scope):
                 self.leases[scope] = self._claims.hold(scope, self._name, self._have())
@@ -394,7 +412,7 @@ class _Driver:
         # A second copy of a large blob costs more than waiting for a late coordinator. So does one for all of a crowd.
         is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
         patient = self._plan.state is State.CLAIMING and is_costly
-        is_limited = self._cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
+        is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
         try:
             async with asyncio.timeout(ask.timeout_s):
                 claim = replace(ask.claim, limited=True) if is_limited else ask.claim
@@ -408,6 +426,7 @@ class _Driver:
                 await self._upstream.resolve(self._request)
             else:
                 self._opened = await self._upstream.open(self._request.behind_pieces())
+                self._is_from_registry = self._opened.origin == "upstream"  # not a peer that is the last resort
         except SourceError as error:
             return plan.RegistryAnswered(error)
         return plan.RegistryAnswered()

@@ -71,6 +71,7 @@ def create_registry(
     greet: Callable[[str | None], Awaitable[None]] | None = None,
     admits: Callable[[Scope], bool] | None = None,
     blob_wait_s: float = 0.0,
+    lag_s: Callable[[], float] = float,
 ) -> Starlette:
     """A read-only registry that answers from `source`, and from `lists` where content is to be discovered.
 
@@ -79,9 +80,10 @@ def create_registry(
     authenticate first.
 
     Every request passes through `middleware`. `admits` is ignored. The answer for a blob may take `blob_wait_s` longer
-    than `ANSWER_S_MAX`, for clients that cannot fall back.
+    than `ANSWER_S_MAX`, for clients that cannot fall back. The limit shrinks by `lag_s`, because an overloaded agent
+    reads the request late and sends its answer late.
     """
-    registry = Registry(source, observer, itself, greet, blob_wait_s)
+    registry = Registry(source, observer, itself, greet, blob_wait_s, lag_s=lag_s)
     routes = [Route("/v2/", registry.version)]
     if lists is not None:
         listing = partial(registry.listing, lists)
@@ -102,7 +104,10 @@ class Registry:
         itself: str,
         greet: Callable[[str | None], Awaitable[None]] | None,
         blob_wait_s: float = 0.0,
+        *,
+        lag_s: Callable[[], float] = float,
     ) -> None:
+        self._lag_s = lag_s
         self._blob_wait_s = blob_wait_s
         self._source = source
         self._observer = observer
@@ -144,7 +149,7 @@ class Registry:
     ) -> Response:
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
-        limit_s = ANSWER_S_MAX + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
+        limit_s = ANSWER_S_MAX - self._lag_s() + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
         limit = asyncio.timeout(limit_s)
         try:
             with self._crowd.wait(self._itself or read_registry(scope), limit):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -53,7 +54,7 @@ class Scene:
         self.lineage, self.registry, self.other = lineage, registry, other
         self.slow = FakePeer(name=lineage[0] if lineage else "a-1")
         self.uploader, self.pace = cluster.paces[self.slow.name], cluster.paces[name]
-        self.node_rate = 0
+        self.node_rate, self.has_registry = 0, True
         self.herd = Herd(
             self,
             registry,
@@ -62,6 +63,7 @@ class Scene:
             self.pace,
             waited_at=lambda _: waited_at,
             get_token=self.get_token,
+            has_registry=lambda _: self.has_registry,
             received_bytes=lambda: self.node_rate * now(),
         )
 
@@ -278,6 +280,17 @@ async def test_a_leader_that_is_short_of_cpu_leaves_a_blob_to_containerd_unless_
         assert size < len(DATA) / 4
     await content.body.aclose()
     assert (size == len(DATA)) == stays
+
+
+@pytest.mark.parametrize(("lag_s", "has_registry", "leaves"), [(0, True, False), (5, True, True), (5, False, False)])
+@simulated
+async def test_an_overloaded_agent_lets_the_runtime_fall_back_in_its_place(lag_s, has_registry, leaves):
+    scene = Scene(FakeRegistry())
+    scene.slow.first_byte_s, scene.has_registry = 1000, has_registry
+    asyncio.get_running_loop().call_later(10, lambda: scene.pace.health.lagged(lag_s, now()))
+    with pytest.raises(NotFoundError, match="short of CPU") if leaves else nullcontext():
+        assert (await scene.herd.open(REQUEST)).origin == "upstream"
+    assert len(scene.registry.opened) == (0 if leaves else 1)
 
 
 def coordinator():

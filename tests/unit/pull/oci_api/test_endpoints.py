@@ -81,6 +81,12 @@ async def test_no_source_in_time_is_503_so_that_the_runtime_goes_on(monkeypatch:
         assert (await response.json())["errors"][0]["code"] == "UNAVAILABLE"
 
 
+async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
+    app = create_registry(Source(None), Metrics().face("client"), lag_s=lambda: registry_module.ANSWER_S_MAX - 0.1)
+    async with serving(app) as base, aiohttp.ClientSession() as session, session.get(url(base)) as response:
+        assert "within 0 s" in await response.text()
+
+
 CHALLENGES = {
     "ascii": b'Bearer realm="https://auth.test/token"',
     "utf-8 that is latin-1 too": 'Basic realm="für"'.encode(),
