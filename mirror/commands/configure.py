@@ -49,7 +49,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         "store; `skvaller install` also configures other engines. podman covers skopeo, Buildah and CRI-O too "
         "[default: containerd]",
     )
-    _add_places(configure)
+    _add_path_flags(configure)
     configure.add_argument(
         "--mirror",
         default=client_url(),
@@ -111,7 +111,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         description="Remove the mirror from the hosts.toml files of containerd and Docker, and remove the drop-ins for "
         "containerd and podman. Everything else stays byte for byte.",
     )
-    _add_places(cleanup)
+    _add_path_flags(cleanup)
     cleanup.add_argument(
         "--only-hosts",
         action="store_true",
@@ -129,7 +129,7 @@ def _configure(options: argparse.Namespace) -> int:
     registries = {}
     for text in options.registry:
         name, _, url = text.partition("=")
-        with suppress(InvalidReferenceError):  # those who use it say what is allowed
+        with suppress(InvalidReferenceError):  # the code that uses the name reports the error
             name = parse_registry(name)
         registries[name] = url or None
     if options.pushed_registries:
@@ -210,9 +210,9 @@ def configure_docker(
 def lead_containerd(
     mirror: str, socket: Path, registries: Mapping[str, str] | None = None
 ) -> tuple[list[Change], bool]:
-    """Do what `configure --enable` does; also tells whether containerd has to be restarted.
+    """Do what `configure --enable` does. Returns the changes, and whether containerd must be restarted.
 
-    Within `mirror.config.runtimes.atomic_files.rehearsal` it tells what would be done.
+    Within `mirror.config.runtimes.atomic_files.rehearsal`, it only reports what would be done.
     """
     from mirror.config.runtimes.containerd import Mode
     from mirror.config.runtimes.containerd_drop_in import NAME
@@ -221,7 +221,7 @@ def lead_containerd(
         certs_dir=None, containerd_config=CONFIG, containerd_socket=socket, mirror=mirror, only_named=False, enable=True
     )
     changes = _configure_containerd(options, registries or {}, Mode.PREPEND)
-    # Also after a run that was interrupted between the two.
+    # Comparing the times also catches an earlier run that wrote the drop-in but did not restart containerd.
     drop_in = CONFIG.parent / NAME
     if is_rehearsed() and any(each.path == drop_in and each.action is not Action.UNCHANGED for each in changes):
         return changes, True
@@ -238,7 +238,7 @@ def lead_away() -> list[Change]:
 def _configure_containerd(
     options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode
 ) -> list[Change]:
-    """Write where this containerd looks; when it looks nowhere, say so or change that."""
+    """Write hosts.toml files where containerd reads them. If it reads none, enable that or print how to."""
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise
     from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
@@ -277,7 +277,7 @@ def _configure_containerd(
 
 
 def _containerd_version(socket: Path) -> Version:
-    """That of the containerd that runs, else of the one that is installed, else of the newest that is known."""
+    """The version of the running containerd, else of the installed one, else the newest known version."""
     from mirror.config.runtimes.containerd_config import NEWEST
     from mirror.stores.containerd.runtime import ask_version, version_number
 
@@ -285,11 +285,11 @@ def _containerd_version(socket: Path) -> Version:
         return found
     try:
         command = ["containerd", "--version"]
-        said = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)  # noqa: S603
+        result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError):
         return NEWEST
     # "containerd <module> <version> <revision>"
-    return version_number(said.stdout.split()[2]) or NEWEST
+    return version_number(result.stdout.split()[2]) or NEWEST
 
 
 def _cleanup(options: argparse.Namespace) -> int:
@@ -301,21 +301,26 @@ def _undo(options: argparse.Namespace) -> list[Change]:
     from mirror.config.runtimes.containerd_config import DEFAULT_CONFIG_PATH, NEWEST, ConfigFileError, effective, load
     from mirror.config.runtimes.containerd_drop_in import disable
 
-    places, changes = [options.certs_dir], []
+    directories, changes = [options.certs_dir], []
     if options.certs_dir is None:
         changes = docker.cleanup()
-        places = [Path(DEFAULT_CONFIG_PATH)]
+        directories = [Path(DEFAULT_CONFIG_PATH)]
         with suppress(ConfigFileError, ValueError, TypeError, AttributeError):
             found = effective(load(options.containerd_config, NEWEST), NEWEST).config_path
-            places.insert(0, Path(":".join(map(str, found))))
-    done = {change.path for change in changes}  # in a rehearsal these files are found again
-    changes += [each for place in dict.fromkeys(places) for each in containerd.cleanup(place) if each.path not in done]
+            directories.insert(0, Path(":".join(map(str, found))))
+    done = {change.path for change in changes}  # a dry run removes nothing, so it finds these files again
+    changes += [
+        each
+        for directory in dict.fromkeys(directories)
+        for each in containerd.cleanup(directory)
+        if each.path not in done
+    ]
     if not options.only_hosts:
         changes += disable(options.containerd_config) + podman.cleanup(options.registries_conf)
     return changes
 
 
-def _add_places(parser: argparse.ArgumentParser) -> None:
+def _add_path_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--certs-dir",
         type=Path,

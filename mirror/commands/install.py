@@ -34,16 +34,16 @@ RECORD: Final = STATE_DIRECTORY / "installed.json"
 AGENTS_OWN: Final = tuple(STATE_DIRECTORY / f"epoch{end}" for end in ("", ".keys", ".met", ".registries"))
 UNITS: Final = Path("/etc/systemd/system")
 LINK: Final = Path("/usr/local/bin/skvaller")
-"""So that the other commands are found by their name."""
+"""A link to the program, so that `skvaller` is on the PATH."""
 ANSWER_S_MAX: Final = 30.0
 READY_S_MAX: Final = 10.0
 SHOWN: Final = ("address", "seeds", "name", "zone", "push")
-"""The settings that `--help` lists; the others can be given as well."""
+"""The settings that `--help` lists. The others are accepted too."""
 RELOAD_HELP: Final = "reload Docker if its daemon.json changed; containers keep running"
 
 
 class InstallError(Exception):
-    """It cannot go on; says why and what to do. Running it again goes on from here."""
+    """The installation cannot continue. The message says why and what to do. Running the command again resumes it."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -90,26 +90,26 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 class Steps:
-    """Does one thing after another and says so; with `dry_run` it only says so."""
+    """Runs and prints the steps of an installation. With `dry_run`, it only prints them."""
 
     def __init__(self, *, dry_run: bool) -> None:
         if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(line_buffering=True)  # errors stand between these lines where they belong
+            sys.stdout.reconfigure(line_buffering=True)  # keeps these lines in order with those on stderr
         self.dry_run = dry_run
         self.failed = False
         self.changed = False
-        """Whether any file is not as it was, or would not be."""
+        """Whether any file was changed or, in a dry run, would be."""
 
     def show(self, *changes: Change | None) -> bool:
-        """Tell what became of some files; whether any is not as it was."""
+        """Print what happened to some files. Returns whether any of them changed."""
         from mirror.config.runtimes.atomic_files import Action
 
         same = {Action.UNCHANGED, Action.SKIPPED, Action.LEFT, Action.FAILED}
-        told = [change for change in changes if change is not None]
-        for change in told:
+        listed = [change for change in changes if change is not None]
+        for change in listed:
             print(("would be " if self.dry_run and change.action not in same else "") + str(change))
-        self.failed |= any(change.failed for change in told)
-        changed = any(change.action not in same for change in told)
+        self.failed |= any(change.failed for change in listed)
+        changed = any(change.action not in same for change in listed)
         self.changed |= changed
         return changed
 
@@ -154,12 +154,12 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
     if not is_assigned(settings.address):
         raise InstallError(f"this machine does not have the address {settings.address}: use --address {AUTO}")
     flags = _configure_flags(machine, settings)
-    units = unit_texts(program, SETTINGS_FILE, _other_places(settings), flags, _registries_file(settings))
+    units = unit_texts(program, SETTINGS_FILE, _other_directories(settings), flags, _registries_file(settings))
     if systemd:
         _check_service(program, settings, units)
     if steps.dry_run:
         print(_plan(settings))
-    _put_secret(options, settings, steps, record)
+    _write_secret(options, settings, steps, record)
     mode = MODE if all(seed == without_credentials(seed) for seed in settings.seeds) else SECRET_MODE
     changed = steps.show(record.write(SETTINGS_FILE, text, mode, over_changes=True))
     record.remember(detection.NOTE, detected)
@@ -187,7 +187,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
         action = Action.CHANGED if RECORD.exists() else Action.CREATED
         steps.show(Change(RECORD, action, "tells `skvaller uninstall` what was created"))
     if not steps.dry_run and (systemd or _ask(client_url(), 0)):
-        _examine(settings, steps)
+        _run_doctor(settings, steps)
         print(
             f"\nOn the next machine, with a copy of {settings.secret_file} as FILE:\n\n"
             f"  {program} install --secret-file FILE --seeds {settings.own_seed}"
@@ -200,7 +200,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
 
 
 def _plan(settings: Settings) -> str:
-    """How the agent would find others, and they it."""
+    """Describe for a dry run how the agent would join, and at which address."""
     seeds = ", ".join(map(without_credentials, settings.seeds))
     joining = f"join the cluster through {seeds}" if seeds else "start a new cluster"
     return f"the agent would {joining}, and others would reach it at {settings.address}"
@@ -241,14 +241,14 @@ def _own_registries(settings: Settings) -> dict[str, str]:
 
 
 def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:
-    """Refuse what would only be found out when half is done. Raises `InstallError`."""
+    """Check before any change that the service can be installed and run. Raises `InstallError`."""
     from mirror.config.installation import host as place
     from mirror.config.installation.record import Record
     from mirror.config.runtimes.atomic_files import rehearsal
 
     if trouble := place.trouble_with(program):
         raise InstallError(f"{trouble}. {place.OTHERS}")
-    for directory in _other_places(settings):
+    for directory in _other_directories(settings):
         if hidden := place.hidden_by(directory):
             raise InstallError(f"the service does not see files below {hidden}: use another directory than {directory}")
     with rehearsal():
@@ -258,8 +258,8 @@ def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) 
                 raise InstallError(f"{change.path}: {change.detail}")
 
 
-def _other_places(settings: Settings) -> list[Path]:
-    """The directories that the agent writes to, besides its own and the temporary ones that systemd makes for it."""
+def _other_directories(settings: Settings) -> list[Path]:
+    """The directories that the agent writes to, other than its state directory and systemd's temporary ones."""
     from mirror.config.installation.host import TEMPORARY
 
     state = [settings.epoch_file.parent] if settings.epoch_file else []
@@ -300,8 +300,8 @@ def _read_settings(text: str) -> Settings:
     return load({}, {}, SETTINGS_FILE, text)
 
 
-def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, record: Record) -> None:
-    """Write the cluster secret: the one that is given, or for the first machine a new one."""
+def _write_secret(options: argparse.Namespace, settings: Settings, steps: Steps, record: Record) -> None:
+    """Write the cluster secret from --secret-file or, on the first machine, a new one. An existing one is kept."""
     import base64
     import secrets
 
@@ -312,17 +312,17 @@ def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, r
     if file is None:
         return
     try:
-        there = file.read_bytes() if file.exists() else None
-        known = ClusterSecret.from_content(there, str(file)).curve_keys() if there is not None else []
+        existing = file.read_bytes() if file.exists() else None
+        known = ClusterSecret.from_content(existing, str(file)).curve_keys() if existing is not None else []
         if given is not None:
-            secret = _read_given(given)
+            secret = _read_secret(given)
             current = ClusterSecret.from_content(secret, given).curve_keys()[0]
             if known and current not in known:
                 raise InstallError(
                     f"{file} already holds another secret. To join the other cluster, remove that file and try again. "
                     "To rotate the secret of a running cluster, see docs/guides/rotate-the-secret.md."
                 )
-        elif there is None and settings.seeds:
+        elif existing is None and settings.seeds:
             raise InstallError(
                 f"joining a cluster needs its secret: copy {SECRET_FILE} from one of its machines, and pass the copy "
                 "with --secret-file"
@@ -331,10 +331,10 @@ def _put_secret(options: argparse.Namespace, settings: Settings, steps: Steps, r
             secret = base64.b64encode(secrets.token_bytes(32)) + b"\n"
     except ConfigError as error:
         raise InstallError(f"{given or file}: {error}") from error
-    steps.show(record.write(file, secret if there is None else there, SECRET_MODE))
+    steps.show(record.write(file, secret if existing is None else existing, SECRET_MODE))
 
 
-def _read_given(file: str) -> bytes:
+def _read_secret(file: str) -> bytes:
     try:
         if file != "-":
             return Path(file).read_bytes()
@@ -398,7 +398,7 @@ def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
 
 
 def _reload_docker(steps: Steps, is_loaded: Callable[[Sequence[str]], bool], *, reload: bool) -> None:
-    """Have Docker read daemon.json, if that is allowed, and wait until its mirrors show that it did."""
+    """Reload Docker if `reload` allows it, and wait until its list of mirrors shows the change."""
     from mirror.config.runtimes.docker_engine import Docker
     from mirror.core.errors import UnavailableError
 
@@ -419,11 +419,11 @@ def _reload_docker(steps: Steps, is_loaded: Callable[[Sequence[str]], bool], *, 
 def _start(
     program: Path, settings: Settings, units: Mapping[str, str], steps: Steps, record: Record, *, changed: bool
 ) -> None:
-    """Write the units, and have the agent run as the program and the files are now."""
+    """Write the units and start the agent. Restart it if the program or any of its files has changed."""
     from mirror.config.installation.host import started_at
     from mirror.config.installation.units import HOSTS, SERVICE
 
-    for directory in _other_places(settings):
+    for directory in _other_directories(settings):
         if not steps.dry_run:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     new = steps.show(*(record.write(UNITS / name, text) for name, text in units.items()))
@@ -437,7 +437,9 @@ def _start(
 
 
 def _ask(url: str, within_s: float, ready: Callable[[dict[str, Any]], bool] = bool) -> dict[str, Any] | None:
-    """What the agent at `url` says of itself once it is `ready`, or when time is up; None when there is no answer."""
+    """Poll the agent's description until it is `ready` or time is up. Returns the last one, or None without a
+    response.
+    """
     from mirror.admin.api.client import AgentError, ask_agent
 
     deadline = time.monotonic() + within_s
@@ -450,10 +452,10 @@ def _ask(url: str, within_s: float, ready: Callable[[dict[str, Any]], bool] = bo
         time.sleep(0.2)
 
 
-def _examine(settings: Settings, steps: Steps) -> None:
+def _run_doctor(settings: Settings, steps: Steps) -> None:
     from mirror.commands.doctor import examine
 
-    # What takes a moment after the start is no finding.
+    # Let the agent connect to its store and its seeds first, or the doctor would report both.
     _ask(client_url(), READY_S_MAX, lambda agent: agent["store_answers"] and (agent["members"] or not settings.seeds))
     print("\nskvaller doctor:")
     steps.failed |= examine(client_url()) > 1
@@ -490,7 +492,7 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     units = [name for name in (HOSTS, SERVICE) if record.is_ours(UNITS / name)]
     if units and has_systemd():
         steps.systemctl("disable", "--now", *units)
-    steps.show(*dict.fromkeys(lead_away()))  # in a rehearsal a file is still there when it is found again
+    steps.show(*dict.fromkeys(lead_away()))  # a dry run removes nothing, so it can find a file twice
     _restore_daemon_json(steps, record, reload=reload and has_systemd())
     if added_mirror(record):
         raise InstallError("daemon.json still names the agent. Repair that file and run this command again")
@@ -506,7 +508,7 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     if steps.dry_run:
         steps.show(Change(RECORD, Action.REMOVED))
     record.forget()
-    _show_rest([*files, RECORD], _other_places(settings), program(), steps)
+    _show_leftovers([*files, RECORD], _other_directories(settings), program(), steps)
     if settings.containerd_pin_bytes_max:
         print(
             "left: layers that containerd keeps for the agent, for up to 30 hours; "
@@ -515,15 +517,15 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
 
 
 def _installed_settings() -> Settings:
-    """What the agent was started with, as far as that can be read."""
+    """The installed settings, or the defaults if they cannot be read."""
     try:
         return load({}, {}, SETTINGS_FILE)
     except SettingsError:
         return Settings()
 
 
-def _show_rest(removed: Sequence[Path], others: Sequence[Path], program: Path, steps: Steps) -> None:
-    """Tell what is still there."""
+def _show_leftovers(removed: Sequence[Path], others: Sequence[Path], program: Path, steps: Steps) -> None:
+    """List what the uninstall leaves behind."""
     gone = {*removed, *AGENTS_OWN} if steps.dry_run else set()
     for directory in (SETTINGS_FILE.parent, STATE_DIRECTORY):
         for path in sorted(directory.iterdir()) if directory.is_dir() else ():

@@ -30,15 +30,15 @@ from tests.unwatched import Unwatched
 AGENTS = 10
 ZONES = ("zone-a", "zone-b", "zone-c")
 SLOW_BYTES, SLOW_S = 16 * 1024, 0.25
-"""A client that reads so little at a time, so that there is something to see."""
+"""A slow client reads this much and then pauses this long, so that its transfers stay visible."""
 LAYER_BYTES = 128 * 1024 * 1024
 REGISTRY_S = 0.5
-"""How long a slow registry waits after each piece of at most 1 MB: a layer takes a minute, and no peer is too slow."""
+"""The slow registry's pause after each chunk of up to 1 MB. A layer then takes a minute, and no peer seems slow."""
 MANY = 1000
 
 
 async def read_layer(agent: Agent, digest: str, pause_s: float = 0.0) -> None:
-    """Pull a layer, as a runtime that is busy with other things if there is a pause after each piece."""
+    """Pull a layer. A pause after each chunk imitates a busy runtime."""
     path = f"{agent.url}/v2/{REPOSITORY.name}/blobs/{digest}?ns={REPOSITORY.registry}"
     async with aiohttp.ClientSession(read_bufsize=SLOW_BYTES) as session, session.get(path) as response:
         while await response.content.read(SLOW_BYTES):
@@ -100,7 +100,7 @@ async def _see_cluster_and_find(url: str, screenshots: Path | None) -> None:
 
 
 async def _see_image_and_savings(url: str, size: int, screenshots: Path | None) -> None:
-    """On a node that has nothing of the image, and saved nothing itself."""
+    """Check the page of a node that does not have the image, and has saved nothing itself."""
     async with visiting(url, "images") as visit:
         await visit.until("/B\\s+4\\s+3$/.test(document.getElementById('image-list').innerText.trim())")
         await visit.until("document.querySelector('#image-list .bar > i').style.width === '40%'")
@@ -115,7 +115,7 @@ async def _see_image_and_savings(url: str, size: int, screenshots: Path | None) 
 
 
 async def _see_prefetching(url: str, screenshots: Path | None) -> None:
-    """On another node than the one that fetches, and than the one that was asked to have it do so."""
+    """Check the page of a node that neither prefetches the image nor started the prefetch."""
     async with visiting(url, "images") as visit:
         await visit.until("document.getElementById('prefetching').innerText.includes('1 of 1 nodes have it')")
         assert f"{REPOSITORY}:{TAG}" in await visit.text("#prefetching")
@@ -153,7 +153,7 @@ async def _see_pulls_gossip_and_settings(url: str, screenshots: Path | None) -> 
 
 
 async def leader_of(agents: list[Agent]) -> Agent:
-    """An agent that gives something to several others while it still fetches it from the registry."""
+    """Wait for an agent that uploads an object to several nodes while it downloads it from the registry."""
     async with aiohttp.ClientSession() as session, asyncio.timeout(60):
         while True:
             for agent in agents:
@@ -199,7 +199,7 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
 
 
 async def _see_whole_herd(visit: Visit, names: list[str], digest: str) -> None:
-    """All nodes are in one tree, whoever's page it is: one below the registry, each other one below its giver."""
+    """Check that all nodes form one tree: one below the registry, and each other one below its source."""
     await visit.page.click(f"#transfer-tree [data-key='{digest}']")
     await visit.until(f"document.querySelectorAll('#herd li').length === {len(names)}")
     await asyncio.sleep(3)  # until rates are known
@@ -208,12 +208,12 @@ async def _see_whole_herd(visit: Visit, names: list[str], digest: str) -> None:
     assert await visit.page.locator("#herd .badge.upstream").count() == 1
     await visit.until("/[1-9][0-9.]* [kM]?B\\/s/.test(document.getElementById('herd').innerText)")
     await visit.page.focus("#herd [data-key='close']")
-    await asyncio.sleep(2)  # it is drawn anew meanwhile
+    await asyncio.sleep(2)  # the tree is redrawn meanwhile
     assert await visit.page.evaluate("document.activeElement.dataset.key") == "close"
 
 
 async def _see_pieces(visit: Visit, names: list[str]) -> None:
-    """Ten nodes form a chain, so the agent's answer is changed to what it says in a large zone."""
+    """Ten nodes form a chain, so edit the agent's response to look like that in a large zone."""
 
     async def in_pieces(route):
         await route.fulfill(json=herd)
@@ -299,7 +299,7 @@ async def test_thousands_of_images_are_searched_sorted_and_browsed(tmp_path: Pat
         await visit.until("/service-1.*On/s.test(document.getElementById('found').innerText)")
 
 
-async def test_names_that_others_chose_are_texts_and_never_markup(
+async def test_untrusted_names_are_shown_as_text_and_never_as_markup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     evil = "<img src=x onerror=document.title='owned'>"
@@ -329,14 +329,14 @@ async def test_long_names_fit(tmp_path: Path, screenshots: Path | None, monkeypa
     ("looks", "rate"),
     [
         ([(0, 7)], 0),
-        ([(0, 0), (1, 0), (2, 0), (3, 50)], 50),  # it begins
+        ([(0, 0), (1, 0), (2, 0), (3, 50)], 50),  # the transfer starts
         ([(0, 0), (1, 10), (2, 20), (3, 30)], 10),
         ([(0, 0), (1, 0), (2, 40), (3, 40), (4, 40), (5, 80)], 20),  # in bursts
-        ([(0, 50), (1, 100), (2, 100), (3, 100), (4, 100), (5, 100), (6, 100)], 0),  # it has ended
+        ([(0, 50), (1, 100), (2, 100), (3, 100), (4, 100), (5, 100), (6, 100)], 0),  # the transfer has ended
         ([(0, 50), (1, 100), (0, 0), (1, 30)], 30),  # the agent started again
     ],
 )
-async def test_a_rate_follows_what_moves(tmp_path: Path, looks: list[tuple[int, int]], rate: float) -> None:
+async def test_a_rate_follows_the_recent_samples(tmp_path: Path, looks: list[tuple[int, int]], rate: float) -> None:
     script = """async (looks) => {
         const { Rates } = await import("/-/rates.js");
         const rates = new Rates();
@@ -367,7 +367,7 @@ async def test_throughput_is_stacked_by_source_for_the_last_minute(tmp_path: Pat
         assert len(await visit.page.evaluate(script, [*samples, (1, {})])) == 1, "the agent restarted"
 
 
-async def test_an_agent_that_is_gone_is_told_and_found_again(tmp_path: Path) -> None:
+async def test_the_page_reports_a_lost_agent_and_reconnects(tmp_path: Path) -> None:
     app = simulated_agent(tmp_path, 3)
     first, second = (HttpServer(app, HOST, port, grace_s=1) for port in [free_port()] * 2)
     first.bind()
@@ -404,7 +404,7 @@ async def test_every_view_is_reached_by_keyboard_and_the_theme_by_its_button(tmp
         assert "dark" in await visit.text("#theme")
 
 
-async def test_nothing_moves_for_those_who_want_that(tmp_path: Path) -> None:
+async def test_the_page_has_no_animation_if_the_user_prefers_reduced_motion(tmp_path: Path) -> None:
     moving = "document.getAnimations().length + parseFloat(getComputedStyle(document.querySelector('.bar > i')).{})"
     async with thousand(tmp_path, 3) as url, visiting(url) as visit:
         await visit.until("document.querySelector('.bar > i')")
@@ -413,7 +413,7 @@ async def test_nothing_moves_for_those_who_want_that(tmp_path: Path) -> None:
         assert await visit.page.evaluate(moving.format("transitionDuration")) == 0
 
 
-async def test_the_page_forbids_what_is_not_its_own(tmp_path: Path) -> None:
+async def test_the_content_security_policy_forbids_other_origins(tmp_path: Path) -> None:
     async with thousand(tmp_path, 1) as url, aiohttp.ClientSession() as session, session.get(f"{url}/-/") as response:
         policy = response.headers["Content-Security-Policy"]
         assert "default-src 'none'" in policy

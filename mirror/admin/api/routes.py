@@ -1,24 +1,24 @@
-"""The read-only JSON API of an agent, below `/-/api/` on its client face: for programs on the same machine.
+"""The agent's read-only JSON API, served at `/-/api/` on the client port for programs on the same machine.
 
-    GET /-/api/node                       who this agent is, whom it knows, what it refused
-    GET /-/api/explain?image=nginx:1.27   every object of an image: who holds it, and where it would come from
-    GET /-/api/last?image=nginx:1.27      the last answer that the runtime got about the image's name
-    GET /-/api/status                     this agent in numbers
+    GET /-/api/node                       this agent's identity, the members it knows, and what it refused
+    GET /-/api/explain?image=nginx:1.27   each object of an image: its holders, and where it would come from
+    GET /-/api/last?image=nginx:1.27      the last response that the runtime got for this name
+    GET /-/api/status                     this agent's counters and problems
     GET /-/api/members, zones             the cluster, by member and by zone
-    GET /-/api/find?what=nginx            who has an image or a digest
-    GET /-/api/images                     the images that nodes have, with sizes (`mirror.admin.api.images`)
-    GET /-/api/savings                    what did not come from registries (`mirror.admin.api.savings`)
-    GET /-/api/transfers                  what is moving now
-    GET /-/api/herd?digest=sha256:...     which nodes take an object from which now; &registry=docker.io unless said
-    GET /-/api/pulls?after=0&limit=100    the latest objects that were given, from where, and why from there
-    GET /-/api/reach                      whether this node and others reach each other (`connectivity`)
-    GET /-/api/same-registries            tags that others verified at a registry that is not the one asked here
-    GET /-/api/private-images             registries whose private images are shared without protection
+    GET /-/api/find?what=nginx            the nodes that have an image or a digest
+    GET /-/api/images                     the images that nodes have (`mirror.admin.api.images`)
+    GET /-/api/savings                    the traffic that did not come from registries (`mirror.admin.api.savings`)
+    GET /-/api/transfers                  the transfers in progress
+    GET /-/api/herd?digest=sha256:...     the nodes downloading an object, and their sources; optionally &registry=
+    GET /-/api/pulls?after=0&limit=100    the objects served most recently, with their source and the reason for it
+    GET /-/api/reach                      connectivity to and from other nodes (`mirror.admin.api.connectivity`)
+    GET /-/api/same-registries            tags that other members verified, but that this node's registry lacks
     GET /-/api/disks                      the agent's directories that have no free space
+    GET /-/api/private-images             registries whose private images are shared without protection
     GET /-/api/settings                   this agent's settings, without secrets
-    GET /-/api/events                     what changes, as server-sent events (`mirror.admin.api.events`)
+    GET /-/api/events                     updates as server-sent events (`mirror.admin.api.events`)
 
-What cannot be answered is `{"error": "<one sentence>"}` with 400 (the question is wrong) or 404 (there is nothing).
+An error is `{"error": "<one sentence>"}` with status 400 (invalid request) or 404 (nothing found).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ PREFIX: Final = "/-/api"
 
 
 class QuestionError(Exception):
-    """The question cannot be answered; says why. `status` is the HTTP status that goes with it."""
+    """An API request failed. The message says why, and `status` is the HTTP status to respond with."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -73,7 +73,7 @@ class QuestionError(Exception):
 
 
 def create_local_api(answers: Mapping[str, Answer], events: EventStream | None = None) -> Starlette:
-    """The app to mount at `PREFIX`; `answers` has what each path gives, by name, from the query."""
+    """The app to mount at `PREFIX`. `answers` maps each path to a function from the query to the JSON value."""
 
     def route(name: str, answer: Answer) -> Route:
         async def endpoint(request: Request) -> Response:
@@ -88,7 +88,7 @@ def create_local_api(answers: Mapping[str, Answer], events: EventStream | None =
         assert isinstance(error, HTTPException)
         asked = f"{request.method} {request.url.path.rpartition('/')[2]}"
         known = ", ".join(sorted(answers))
-        # Programs read the names in these words.
+        # Programs parse the list of routes from this exact wording.
         message = f"no answer to {asked} at this port: there is {known}, by GET; commands ask the agent's client port"
         return as_json({"error": message}, error.status_code)
 
@@ -114,12 +114,17 @@ def describe_node(
     refusing_caches: Callable[[], list[str]] = list,
     cpu_shortage: Callable[[], Mapping[str, float] | None] = lambda: None,
 ) -> Callable[[], dict[str, Any]]:
-    """Tells what an agent is and knows of others, without any secret. `condition` is that of the registries.
+    """Return a function that describes this agent and what it knows of other members. It reveals no secret.
 
-    `refused` counts who was kept out as a peer; `switches` tells how the kill switches stand, here and everywhere;
-    `rules` what counts for each registry (`mirror.pull.policy_overview`); `alone` why it knows nobody, if it should;
-    `not_prefetched` which configured images cannot be had, with the `reason`; `settings_state` is
-    `mirror.config.reload.LiveSettings.state`.
+    | argument | provides |
+    |---|---|
+    | `condition` | the health of the registries |
+    | `refused` | the number of peer requests that failed authentication |
+    | `switches` | the state of the kill switches, here and everywhere |
+    | `rules` | the rules that apply to each registry (`mirror.pull.policy_overview`) |
+    | `alone` | why the agent has not joined a cluster, if it should have |
+    | `not_prefetched` | the configured images that could not be prefetched, each with its `reason` |
+    | `settings_state` | `mirror.config.reload.LiveSettings.state` |
     """
 
     def describe() -> dict[str, Any]:
@@ -170,7 +175,7 @@ def describe_node(
 
 
 def answer_node(describe: Callable[[], dict[str, Any]]) -> Answer:
-    """Gives what `describe_node` tells."""
+    """The handler of `node`, which returns the description from `describe_node`."""
 
     async def answer(_: QueryParams) -> object:
         return describe()
@@ -179,9 +184,9 @@ def answer_node(describe: Callable[[], dict[str, Any]]) -> Answer:
 
 
 def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> Answer:
-    """Gives what would become of a pull of the image or object that the query names.
+    """The handler of `explain`, which describes how the image or object in the query would be pulled.
 
-    With `known` a digest can be short, and stand alone if the object passed through this node lately.
+    With `known`, a digest can be abbreviated, and needs no repository if this node served the object recently.
     """
 
     async def answer(query: QueryParams) -> object:
@@ -202,7 +207,7 @@ def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> A
 
 
 def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
-    """The registry (`docker.io` unless said) and the digest that a query names. Raises `QuestionError`."""
+    """The registry (by default `docker.io`) and the digest in a query. Raises `QuestionError`."""
     try:
         return parse_registry(query.get("registry", "docker.io")), Digest.parse(query.get("digest", ""))
     except InvalidReferenceError as error:
@@ -210,9 +215,9 @@ def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
 
 
 def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
-    """Gives the herd of an object, as the nodes themselves tell it now.
+    """The handler of `herd`, which asks the nodes that are downloading an object for their progress.
 
-    With `known` the digest can be short, and the registry is the one whose object passed through this node lately.
+    With `known`, the digest can be abbreviated, and the registry defaults to that of the last request for the object.
     """
 
     async def answer(query: QueryParams) -> object:
@@ -227,7 +232,7 @@ def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
 
 
 def answer_part(own_part: Callable[[str, Digest], Part]) -> Answer:
-    """Gives this node's own part in the herd of an object: the answer to other nodes that look."""
+    """The handler through which other nodes get this node's progress with an object, for their `herd`."""
 
     async def answer(query: QueryParams) -> object:
         return own_part(*read_object(query))
@@ -236,7 +241,7 @@ def answer_part(own_part: Callable[[str, Digest], Part]) -> Answer:
 
 
 def answer_last(journal: Journal) -> Answer:
-    """Gives the last answer about the tag or digest that the query names; `last` is null when nobody asked lately."""
+    """The handler of `last`, which returns the last response for a tag or digest, or null if none is recent."""
 
     async def answer(query: QueryParams) -> object:
         repository, reference = _image(query.get("image", ""))
@@ -265,5 +270,5 @@ def _member(member: Member) -> dict[str, Any]:
 
 
 def as_json(value: object, status: int = 200) -> Response:
-    """An answer of this API."""
+    """A JSON response."""
     return Response(orjson.dumps(value), status, media_type="application/json")

@@ -1,8 +1,8 @@
-"""The JSON schema of the configuration file, made of the same declarations that read it.
+"""Builds the JSON schema of the settings file from the same declarations that parse it.
 
-An editor that knows it completes keys and shows what they mean: `skvaller schema > skvaller.schema.json`, and
-`#:schema ./skvaller.schema.json` as the file's first line. It says what kind of value a key takes; whether a file is
-there, or two ports differ, only the agent can say.
+Editors use it to complete and explain keys: run `skvaller schema > skvaller.schema.json`, and make `#:schema
+./skvaller.schema.json` the file's first line. The schema checks only each value on its own. Only the agent can check
+that a file exists, or that two ports differ.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _KINDS: Final[Mapping[Callable[[str], Any], Mapping[str, Any]]] = {
 
 
 def settings_schema() -> dict[str, Any]:
-    """The schema, as a document."""
+    """The JSON schema of the settings file."""
     return {
         "$schema": DIALECT,
         "title": "Settings of a skvaller agent",

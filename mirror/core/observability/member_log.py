@@ -1,4 +1,4 @@
-"""Logs the members that go down, and their return.
+"""Logs the members that go down, their return, and loopback addresses that other members cannot reach.
 
 Members that join or leave cleanly are not logged: an upgrade of N nodes would write N lines on each of them.
 """
