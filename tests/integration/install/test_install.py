@@ -97,7 +97,7 @@ async def test_two_machines_share_images_and_uninstall_restores_them(lab: Lab) -
             assert "nothing here was installed" in await machine.run(f"{SKVALLER} uninstall")
 
 
-async def test_the_agent_has_few_rights_and_containerd_is_led_to_it_only_while_it_runs(lab: Lab) -> None:
+async def test_the_agent_has_few_privileges_and_containerd_uses_it_only_while_it_runs(lab: Lab) -> None:
     registry = await lab.add_registry()
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:

@@ -68,7 +68,7 @@ async def prefetch(agent: Agent, *arguments: str) -> dict[str, Any]:
     return json.loads(said)
 
 
-async def test_a_command_has_all_nodes_fetch_an_image_and_only_who_knows_the_secret_may(lab: Lab) -> None:
+async def test_the_command_prefetches_on_all_nodes_and_requires_the_cluster_secret(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(3)
     image = await registry.publish("lib/app:v1", [3_000_000, 1_000_000])

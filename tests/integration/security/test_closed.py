@@ -70,7 +70,7 @@ async def test_the_client_face_is_not_there_for_other_machines(pair: tuple[Lab, 
         await asyncio.open_connection(lab.node(1).address, 29990)
 
 
-async def test_probes_are_answered_without_peers_and_to_nobody_but_this_machine(lab: Lab) -> None:
+async def test_probes_are_answered_without_peers_and_only_to_this_machine(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     [node] = await lab.add_nodes(1)
     agent = Agent(node, "", [registry])
@@ -130,7 +130,7 @@ async def peer_face(node: Node) -> AsyncGenerator[aiohttp.ClientSession]:
         yield session
 
 
-async def test_the_peer_face_serves_members_only(pair: tuple[Lab, list[Agent]]) -> None:
+async def test_the_peer_port_serves_members_only(pair: tuple[Lab, list[Agent]]) -> None:
     lab, agents = pair
     for headers in ({}, {"Skvaller-Mac": "0" * 64}, {"Skvaller-Mac": "x"}):
         async with peer_face(lab.node(1)) as session, session.get(URL("/v2/"), headers=headers) as response:

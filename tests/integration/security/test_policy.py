@@ -36,7 +36,7 @@ def set_for(registry: Registry, rules: str) -> tuple[str, str]:
     return ("--registries", f"{registry.name}={registry.url},{rules}")
 
 
-async def test_a_private_image_is_for_those_whom_the_registry_lets_in_wherever_it_is_held(lab: Lab) -> None:
+async def test_every_node_serves_a_private_image_only_to_clients_that_the_registry_authorizes(lab: Lab) -> None:
     registry = await lab.add_registry("private.test", ALICE)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)

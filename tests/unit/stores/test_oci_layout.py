@@ -258,7 +258,7 @@ async def test_notes_are_written_although_another_program_nested_the_index_too_d
 # Ingesting
 
 
-async def test_nobody_else_can_read_it_also_when_an_earlier_release_made_it(tmp_path: Path) -> None:
+async def test_only_the_owner_can_read_a_layout_even_one_from_an_earlier_release(tmp_path: Path) -> None:
     root = tmp_path / "layout"
     store = OciLayout(root, 1000)
     await keep(store, manifest())

@@ -508,7 +508,7 @@ def test_the_time_of_a_rate_limit_does_not_count_as_starvation() -> None:
     play(scene)
 
 
-def test_what_is_private_is_neither_handed_to_a_coordinator_nor_taken_from_one() -> None:
+def test_a_private_manifest_is_neither_sent_to_a_coordinator_nor_taken_from_one() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3"])
         await (await cluster.herd("a-1", hands_over=False).open(SMALL_REQUEST)).body.aclose()
