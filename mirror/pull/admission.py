@@ -100,6 +100,8 @@ class Admission:
             yield
 
     def _admit(self, repository: Repository, reference: Reference | None) -> None:
+        if not self._policy().mirroring:
+            raise NotFoundError("mirroring is switched off")
         if not self._policy().mirrors(repository, reference):
             self._log_loopback(repository.registry)
             raise NotFoundError(f"{repository} is not mirrored")

@@ -169,7 +169,7 @@ class Tags:
                 raise error.failure from error.failure.__cause__
             return await self._serve_last_known(request, error.evidence, str(error), error.failure)
         except RefusedError as refusal:
-            return await self._despite(request, refusal)
+            return await self._despite(request, refusal, is_anonymous=request.authorization is None and not log_in)
 
     async def _ask(self, request: Request, log_in: LogIn | None) -> Descriptor:
         """The registry's answer. If the tag has no last known image, the runtime does the retrying."""
@@ -193,14 +193,16 @@ class Tags:
                 raise error
         return await ask()
 
-    async def _despite(self, request: Request, refusal: RefusedError) -> Descriptor:
+    async def _despite(self, request: Request, refusal: RefusedError, *, is_anonymous: bool) -> Descriptor:
         """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
         if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
             evidence = Evidence((Failure(Outcome.REFUSED),), kept=deletion.kept is not None)
             return await self._serve_last_known(request, evidence, deletion.reason, refusal, self._kept)
         is_lookup = is_signature_lookup(request)
         is_known = is_lookup or self._known(request).last is not None
-        found = await self._token_servers.examine(request, refusal, is_known=is_known) if self._token_servers else None
+        found = None
+        if self._token_servers:
+            found = await self._token_servers.examine(request, refusal, is_known=is_known, is_anonymous=is_anonymous)
         if found is None:
             raise refusal
         if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._known(request).last is None:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -27,7 +26,7 @@ from mirror.core.content.throughput import FLOOR_BYTES_S
 from mirror.core.registry_state import State, Status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
 log = logging.getLogger("mirror.outages")
 
@@ -97,6 +96,17 @@ class _Server:
 
 
 @dataclass(slots=True)
+class MirrorHealth:
+    """The `status` of a mirror's latest refusal, why one is `untrusted`, and how many tags they are working on."""
+
+    status: int = 0
+    untrusted: str = ""
+    untrusted_url: str = ""
+    slow_requests: int = 0
+    failed_at: float = -inf
+
+
+@dataclass(slots=True)
 class _Registry:
     state: State | None = None
     state_since: float = 0.0
@@ -104,12 +114,7 @@ class _Registry:
     reason: str = ""
     servers: dict[Server, _Server] = field(default_factory=lambda: {server: _Server() for server in Server})
     limits_downloads: bool = False
-    slow_mirror_requests: int = 0
-    mirror_status: int = 0
-    mirror_at: float = -inf
-    untrusted: str = ""
-    untrusted_url: str = ""
-    untrusted_at: float = -inf
+    mirrors: MirrorHealth = field(default_factory=MirrorHealth)
     bytes_s: float = 0.0
     slow_at: float = -inf
     downloads: int = 0
@@ -152,6 +157,7 @@ class Condition:
     def report(self, name: str, state: State, reason: str = "") -> None:
         """Set or confirm a registry's state. A change is logged."""
         registry, now = self._of(name), self._clock()
+        reason = "it" + reason.removeprefix(name) if reason.startswith(f"{name} ") else reason
         if state is not registry.state or self.status(name) is None:
             if state is not State.UP:
                 log.warning(_BEGINNINGS[state], name, reason)
@@ -214,20 +220,6 @@ class Condition:
         each = self._server(name, server)
         return each.needs_real_answer and self._clock() - each.since >= HANGS_S
 
-    @contextmanager
-    def waiting_for_mirror(self, name: str) -> Iterator[None]:
-        """Within this block, one of the registry's other mirrors is up and is working on a tag."""
-        registry = self._of(name)
-        registry.slow_mirror_requests += 1
-        try:
-            yield
-        finally:
-            registry.slow_mirror_requests -= 1
-
-    def has_slow_mirror(self, name: str) -> bool:
-        """Whether a request is in that block."""
-        return self._of(name).slow_mirror_requests > 0
-
     def quiet_s(self, name: str, server: Server) -> float:
         """The time since a server's last answer that counts."""
         return self._clock() - self._server(name, server).answered_at
@@ -244,32 +236,18 @@ class Condition:
         servers = ((name, each.servers[Server.REGISTRY]) for name, each in self._registries.items())
         return {name: each.why for name, each in servers if each.why and each.failed_at > self._clock() - within_s}
 
-    def mirror_refused(self, name: str, status: int) -> None:
-        """One of the registry's other mirrors is up, but did not serve a request."""
-        registry = self._of(name)
-        registry.mirror_status, registry.mirror_at = status, self._clock()
+    def mirrors(self, name: str) -> MirrorHealth:
+        """The record of a registry's other mirrors, for the caller to read or update. Old failures are dropped."""
+        mirrors, now = self._of(name).mirrors, self._clock()
+        if now - mirrors.failed_at > MIRROR_S:
+            mirrors.status, mirrors.untrusted = 0, ""
+        return mirrors
 
-    def mirror_status(self, name: str) -> int:
-        """The status, if that has just happened; otherwise 0."""
-        registry = self._of(name)
-        return registry.mirror_status if self._clock() - registry.mirror_at < MIRROR_S else 0
-
-    def mirror_untrusted(self, name: str, why: str, url: str = "") -> None:
-        """The agent lacks the CA of one of the registry's other mirrors."""
-        registry = self._of(name)
-        registry.untrusted, registry.untrusted_url, registry.untrusted_at = why, url, self._clock()
-
-    def untrusted_mirror(self, name: str) -> str:
-        """The failure, if that has just happened; otherwise ""."""
-        registry = self._of(name)
-        return registry.untrusted if self._clock() - registry.untrusted_at < MIRROR_S else ""
-
-    def mirror_reached(self, name: str, url: str | None = None) -> None:
-        """The mirror at `url` answered, or with None, some mirror served. A missing CA may no longer matter then."""
-        registry = self._of(name)
-        if registry.untrusted and url in {None, registry.untrusted_url}:
-            registry.untrusted = ""
-            self.reached(name)
+    def mirror_failed(self, name: str) -> MirrorHealth:
+        """The same, for a caller that records a failure."""
+        mirrors = self.mirrors(name)
+        mirrors.failed_at = self._clock()
+        return mirrors
 
     def refuses(self, name: str, retry_s: float) -> float:
         """Record an error, and return the backoff: `retry_s`, or at least `IN_VAIN_S` once errors have lasted."""

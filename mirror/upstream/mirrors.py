@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
@@ -80,7 +80,7 @@ class Mirrors:
                 except (SourceError, TimeoutError) as error:
                     self._skip_or_raise(mirror, request, error)
                 else:
-                    self._health.mirror_reached(registry)
+                    self._reached(registry)
                     self._health.answered(registry)
                     self._caches.served(mirror)
                     return answer
@@ -113,13 +113,14 @@ class Mirrors:
         registry = request.repository.registry
         if not isinstance(error, RefusedError):
             if mirror.resolves and lacks_ca(error):
-                why = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
-                self._health.mirror_untrusted(registry, why, mirror.url)
+                health = self._health.mirror_failed(registry)
+                health.untrusted = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
+                health.untrusted_url = mirror.url
             if isinstance(error, _LateError):
                 raise error
             return
-        self._health.mirror_refused(registry, error.status)
-        self._health.mirror_reached(registry, mirror.url)
+        self._health.mirror_failed(registry).status = error.status
+        self._reached(registry, mirror.url)
         if error.status == 404 and is_signature_lookup(request):
             raise error  # Docker would ask no further either
         if error.status not in {401, 403} or request.all_or_nothing:
@@ -133,11 +134,20 @@ class Mirrors:
             lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
             raise error.without_challenge() if has_served else lacks_login
 
+    def _reached(self, registry: str, url: str | None = None) -> None:
+        """The mirror at `url` answered, or with None, some mirror served. A missing CA may no longer matter then."""
+        health = self._health.mirrors(registry)
+        if health.untrusted and url in {None, health.untrusted_url}:
+            health.untrusted = ""
+            self._health.reached(registry)
+
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
         """Ask a mirror. For a tag at a cache, the time limit is lifted if the cache is up and does not hang."""
         registry = request.repository.registry
         if not may_be_slow(mirror, request):
             return await self._ask(mirror, request, ask)
+
+        health = self._health.mirrors(registry)
 
         async def lift_limit() -> None:
             await asyncio.sleep(PING_AFTER_S)
@@ -146,17 +156,19 @@ class Mirrors:
                 self._health.timed_out(registry, Server.MIRRORS, Contact.SLOW, PING_AFTER_S)
                 if not (limit.expired() or self._health.hangs(registry, Server.MIRRORS)):
                     limit.reschedule(None)
-                    slow.enter_context(self._health.waiting_for_mirror(registry))
+                    health.slow_requests += 1
 
-        with ExitStack() as slow:
-            async with asyncio.timeout(MIRROR_S_MAX) as limit:
-                slow.callback(asyncio.create_task(lift_limit()).cancel)
-                try:
-                    return await self._ask(mirror, request, ask)
-                except UnavailableError as error:
-                    if limit.when() is None and is_caused_by(error, TimeoutError):
-                        raise _LateError(str(error)) from error
-                    raise
+        async with asyncio.timeout(MIRROR_S_MAX) as limit:
+            lifting = asyncio.create_task(lift_limit())
+            try:
+                return await self._ask(mirror, request, ask)
+            except UnavailableError as error:
+                if limit.when() is None and is_caused_by(error, TimeoutError):
+                    raise _LateError(str(error)) from error
+                raise
+            finally:
+                lifting.cancel()
+                health.slow_requests -= limit.when() is None
 
     async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
         for pause_s in PAUSES_S if mirror.lets_log_in else ():

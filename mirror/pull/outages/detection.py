@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.core.content.http_response import reason
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
     from typing import Any
 
-    from mirror.core.oci import Repository, Tag
+    from mirror.core.oci import Repository
+    from mirror.upstream.source import Upstream
 
 T = TypeVar("T")
 Send = Callable[[], asyncio.Task[T]]
@@ -52,24 +53,6 @@ class UnansweredError(UnavailableError):
     def __init__(self, failure: UnavailableError, evidence: Evidence) -> None:
         super().__init__(str(failure), failure.retry_s)
         self.failure, self.evidence = failure, evidence
-
-
-class Registries(Protocol):
-    """The agent's own client for the registries (`mirror.upstream.source.Upstream`)."""
-
-    condition: Condition
-
-    def probe_url(self, repository: Repository, tag: Tag) -> str | None:
-        """The URL of a tag at the registry itself; None if the runtime's settings forbid asking it."""
-        ...
-
-    async def probe(self, repository: Repository, tag: Tag) -> UnavailableError | None:
-        """Ask for a tag that does not exist; the failure, or None if the registry answered."""
-        ...
-
-    def runtime_tls(self, registry: str) -> RuntimeTls:
-        """What the agent knows about the runtime's TLS settings for a registry."""
-        ...
 
 
 @dataclass(slots=True)
@@ -113,7 +96,7 @@ class Outages:
 
     def __init__(
         self,
-        registries: Registries | None = None,
+        registries: Upstream | None = None,
         probes: Probes | None = None,
         pulled_directly: Callable[[str, float | None], bool] = lambda *_: False,
     ) -> None:
@@ -200,7 +183,7 @@ class Outages:
         if old and old.applies(pull.symptom, now):
             pull.check = old
             return
-        probe = Probe(repository, mirror_status=self.condition.mirror_status(registry))
+        probe = Probe(repository, mirror_status=self.condition.mirrors(registry).status)
         if (url := self._registries.probe_url(repository, probe.tag)) and len(self._tasks) < TASKS_MAX:
             agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
             since = old.since if old and old.symptom == pull.symptom else now
@@ -210,10 +193,11 @@ class Outages:
 
     def _evidence(self, pull: _Pull) -> Evidence:
         registry, check, health = pull.repository.registry, pull.check, self.condition
+        mirrors = health.mirrors(registry)
         tls = self._registries.runtime_tls(registry) if self._registries else RuntimeTls()
         agent = classify(check.agent.result()) if check and check.agent.done() else None
         runtime = check.runtime.result() if check and check.runtime.done() else None
-        if check and runtime is Result.ANSWERED and check.probe.prefers_status and health.mirror_status(registry):
+        if check and runtime is Result.ANSWERED and check.probe.prefers_status and mirrors.status:
             runtime = Result.UNKNOWN
         if check and runtime in {Result.UNKNOWN, Result.LISTENING} and check.pulled_directly is None:
             check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))  # searches all tags
@@ -225,8 +209,8 @@ class Outages:
             token=pull.symptom[1] or bool(agent and agent.token),
             kept=pull.kept,
             hangs=health.hangs(registry),
-            slow_mirror=health.has_slow_mirror(registry),
-            untrusted_mirror=bool(health.untrusted_mirror(registry)),
+            slow_mirror=mirrors.slow_requests > 0,
+            untrusted_mirror=bool(mirrors.untrusted),
             custom_tls=tls.is_custom,
             same_tls=tls.is_shared,
             pulled_directly=bool(check and check.pulled_directly),
@@ -256,8 +240,8 @@ class Outages:
         registry, check, is_outage = pull.repository.registry, pull.check, decide(evidence) is Verdict.OUTAGE
         error = pull.error or OutageError(f"{registry} answers the runtime, but has not answered the agent")
         if is_outage and evidence.last is not Outcome.REFUSED:
-            is_limited = pull.symptom[0] is Outcome.RATE_LIMIT
-            self.condition.report(registry, State.RATE_LIMITED if is_limited else State.DOWN, str(error))
+            state = State.RATE_LIMITED if evidence.last is Outcome.RATE_LIMIT else State.DOWN
+            self.condition.report(registry, state, str(error))
         if check:
             check.symptom = pull.symptom if is_outage or evidence.token else None
             if not check.is_followed_up:
@@ -276,7 +260,7 @@ class Outages:
             if agent_was_first:  # the registry may have come back in between
                 failure = await self._registries.probe(repository, check.probe.tag)
             if failure:
-                why = self.condition.untrusted_mirror(registry) or reason(failure.__cause__ or failure)
+                why = self.condition.mirrors(registry).untrusted or reason(failure.__cause__ or failure)
                 self.condition.report(registry, State.CUT_OFF, why)
         if failure and len(self._tasks) < TASKS_MAX // 2:
             self.diagnose(("recheck", registry), lambda: self._recheck(repository))

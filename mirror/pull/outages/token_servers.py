@@ -15,7 +15,7 @@ import logging
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.registry_state import State
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
     from mirror.pull.outages.detection import Outages
     from mirror.pull.policy import Policy
+    from mirror.upstream.source import Upstream
 
 log = logging.getLogger("mirror.outages")
 
@@ -41,18 +42,6 @@ TEST_INTERVAL_S: Final = 15.0
 TESTS_BURST: Final = 4
 """A token server that seems to work is tested once per interval, and up to this often after a quiet time. More tests
 cost more of its rate limit. With fewer, the first pull of its outage fails more often, as without the mirror."""
-
-
-class Registries(Protocol):
-    """The agent's own client for the registries (`mirror.upstream.source.Upstream`)."""
-
-    async def try_token(self, registry: str, challenge: Challenge) -> str | None:
-        """An anonymous token, if there is one. Raises `TokenServerError`."""
-        ...
-
-    async def greet(self, registry: str, authorization: str | None) -> None:
-        """Raise `RefusedError` with the registry's challenge if it requires authentication."""
-        ...
 
 
 @dataclass(slots=True)
@@ -81,7 +70,7 @@ def rule_text(registry: str) -> str:
 class TokenServers:
     """The token servers of all registries."""
 
-    def __init__(self, registries: Registries, outages: Outages, policy: Callable[[], Policy]) -> None:
+    def __init__(self, registries: Upstream, outages: Outages, policy: Callable[[], Policy]) -> None:
         self._registries = registries
         self._outages = outages
         self._policy = policy
@@ -92,7 +81,9 @@ class TokenServers:
         """Record that a client came with credentials."""
         self._of(registry).worked()
 
-    async def examine(self, request: Request, refusal: RefusedError, *, is_known: bool) -> UnansweredError | None:
+    async def examine(
+        self, request: Request, refusal: RefusedError, *, is_known: bool, is_anonymous: bool
+    ) -> UnansweredError | None:
         """The evidence of an outage behind a refusal, if there is any. Only a pull of a known tag waits for a test."""
         repository, registry = request.repository, request.repository.registry
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
@@ -100,7 +91,7 @@ class TokenServers:
         logins, kept = self._of(registry), self._keeps(registry, refusal)
         refused = UnansweredError(UnavailableError(str(refusal)), Evidence((Failure(Outcome.REFUSED),), kept=kept))
         found = None
-        if request.authorization is not None or not refusal.has_challenge:
+        if not is_anonymous or not refusal.has_challenge:
             found = refused
         elif (challenge := Challenge.find(refusal.headers)) is None:  # Basic: the agent has no password to test
             found = refused if kept and (logins.is_suspect or logins.worked_at == -inf) else None
@@ -109,7 +100,7 @@ class TokenServers:
                 found = await self._test(repository, challenge, kept=kept)
             else:
                 self._outages.diagnose(("token", registry), lambda: self._test(repository, challenge, kept=False))
-        if request.authorization is None:
+        if is_anonymous:
             logins.challenged_at = min(logins.challenged_at, _now())
         if is_known and found and found.evidence.last is Outcome.REFUSED:
             return self._apply_rule(request, found)

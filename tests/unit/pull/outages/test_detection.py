@@ -85,9 +85,9 @@ class Machine:
 
     async def resolve(self, request):
         if self.mirror_is_up:
-            self.condition.mirror_refused(REPOSITORY.registry, 404)
+            self.condition.mirror_failed(REPOSITORY.registry).status = 404
         if self.mirror_is_untrusted:
-            self.condition.mirror_untrusted(REPOSITORY.registry, "the certificate is not trusted")
+            self.condition.mirror_failed(REPOSITORY.registry).untrusted = "the certificate is not trusted"
         await asyncio.sleep(self.agent_s)
         if self.failure:
             raise self.failure
