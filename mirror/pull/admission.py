@@ -62,7 +62,7 @@ class Admission:
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object."""
-        with self._passing(request):
+        with self._admitted(request):
             if not isinstance(request.reference, Digest):
                 descriptor = await self._tags.resolve(request)
                 if not self._policy().is_protected(request.repository.registry):
@@ -73,12 +73,12 @@ class Admission:
 
     async def resolve_for_jobs(self, request: Request, log_in: LogIn) -> Descriptor:
         """Resolve a tag with a job agent's anonymous token. The caller has to prove that the image is public."""
-        with self._passing(request):
+        with self._admitted(request):
             return await self._tags.resolve(request, log_in)
 
     async def open(self, request: Request) -> Content:
         """Open an object."""
-        with self._passing(request):
+        with self._admitted(request):
             if isinstance(request.reference, Digest):
                 await self._authorization.check(request)
             else:
@@ -89,13 +89,13 @@ class Admission:
 
     async def list(self, request: ListingRequest) -> Listing:
         """Get one page of a list."""
-        with _not_repeated(request.authorization):
+        with _without_password_retries(request.authorization):
             self._admit(request.repository, request.subject)
             return await self._lists.list(request)
 
     @contextmanager
-    def _passing(self, request: Request) -> Iterator[None]:
-        with _not_repeated(request.authorization):
+    def _admitted(self, request: Request) -> Iterator[None]:
+        with _without_password_retries(request.authorization):
             self._admit(request.repository, request.reference)
             yield
 
@@ -107,7 +107,7 @@ class Admission:
             raise NotFoundError(f"{repository} is not mirrored")
 
     def _log_loopback(self, registry: str) -> None:
-        """No rule of the operator's explains why such a registry is not mirrored, so the log does, once."""
+        """Log once that a loopback registry is not mirrored, because no rule of the operator's explains it."""
         is_new = registry not in self._logged and len(self._logged) < REGISTRIES_MAX
         if is_new and is_loopback(registry) and not self._policy().of(registry).mirror:
             self._logged.add(registry)
@@ -128,14 +128,14 @@ class Switched:
     at_hand = released.Method("cached_objects.switched_at_hand")
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does. For a protected registry only the store answers: the peer takes that as provenance."""
+        """Describe an object. For a protected registry only the store answers: the peer takes that as provenance."""
         self._check(request)
         if self._store is not None and Protection.parse(request.protection).covers(request.repository.registry):
             return await self._store.resolve(request)
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the source does."""
+        """Open an object for a peer."""
         self._check(request)
         return await self._source.open(request)
 
@@ -144,7 +144,7 @@ class Switched:
             raise NotFoundError(refusal)
 
     def _refusal(self, request: Request) -> str:
-        """Why the member that asks is not given an object; "" if it may be."""
+        """Why the requesting member may not have an object; "" if it may."""
         policy, registry = self._policy(), request.repository.registry
         if not policy.mirroring:
             return "nothing is mirrored"
@@ -154,7 +154,7 @@ class Switched:
 
 
 @contextmanager
-def _not_repeated(authorization: str | None) -> Iterator[None]:
+def _without_password_retries(authorization: str | None) -> Iterator[None]:
     """Leave the challenge out of the answer to a password that was refused."""
     try:
         yield

@@ -1,7 +1,7 @@
 """Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
 
-The agent has no credentials. It asks the registry with the client's own header, and relays a refusal. A request needs
-two things:
+The agent asks the registry with the client's own header, never with a login of its own, and relays a refusal. A request
+needs two things:
 
 1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
    `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. A repository that the registry
@@ -54,7 +54,7 @@ CLIENTS_MAX: Final = 4096
 OBJECTS_MAX: Final = 65536
 """The limits for cached authorizations and attested objects. The oldest entry is dropped first."""
 
-_ANYBODY: Final = b""
+_ANONYMOUS: Final = b""
 
 
 class Authorization:
@@ -80,23 +80,23 @@ class Authorization:
         self._policy = policy
         self._clock = clock
         self._key = key
-        self._admitted: _Remembered[tuple[Repository, bytes]] = _Remembered(CLIENTS_MAX, clock)
-        self._private: _Remembered[Repository] = _Remembered(CLIENTS_MAX, clock)
-        self._attested: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
-        self._listed: _Remembered[tuple[Repository, Kind, Digest]] = _Remembered(OBJECTS_MAX, clock)
+        self._admitted: _ExpiringSet[tuple[Repository, bytes]] = _ExpiringSet(CLIENTS_MAX, clock)
+        self._private: _ExpiringSet[Repository] = _ExpiringSet(CLIENTS_MAX, clock)
+        self._attested: _ExpiringSet[tuple[Repository, Kind, Digest]] = _ExpiringSet(OBJECTS_MAX, clock)
+        self._listed: _ExpiringSet[tuple[Repository, Kind, Digest]] = _ExpiringSet(OBJECTS_MAX, clock)
 
     def admits(self, repository: Repository, authorization: str | None) -> bool:
         """Whether a client with this header has a cached authorization for the repository, or needs none."""
         return (
             not self._policy().is_protected(repository.registry)
-            or (repository, _ANYBODY) in self._admitted
+            or (repository, _ANONYMOUS) in self._admitted
             or (repository, self._hash(authorization)) in self._admitted
         )
 
     def admits_unasked(
         self, repository: Repository, authorization: str | None, failure: UnavailableError | None = None
     ) -> bool:
-        """The same after asking the registry ended in `failure`; None stands for an outage."""
+        """Whether a client may be served after the registry's `failure`, by the cache or by `unreachable = "open"`."""
         return self._opens(repository.registry, failure) or self.admits(repository, authorization)
 
     async def check(self, request: Request) -> None:
@@ -121,12 +121,12 @@ class Authorization:
         try:
             descriptor = await self._upstream.authorize(request)
         except RefusedError as refusal:
-            public = await self._as_anybody(request, refusal)
+            public = await self._try_anonymously(request, refusal)
             if public is None:
                 raise
-            descriptor, admitted = public, _ANYBODY
+            descriptor, admitted = public, _ANONYMOUS
         ends = self._clock() + YES_S
-        if request.authorization is not None and admitted != _ANYBODY:
+        if request.authorization is not None and admitted != _ANONYMOUS:
             ends = min(ends, expires_at(request.authorization) or ends)
         self._admitted.add((request.repository, admitted), ends)
         self.attested(request.repository, request.kind, descriptor.digest)
@@ -166,7 +166,7 @@ class Authorization:
         """Whether `unreachable = "open"` applies after this failure."""
         return self._policy().opens_unasked(registry) and not isinstance(failure, InconclusiveError)
 
-    async def _as_anybody(self, request: Request, refusal: RefusedError) -> Descriptor | None:
+    async def _try_anonymously(self, request: Request, refusal: RefusedError) -> Descriptor | None:
         """Retry with an anonymous token for a client without credentials; None unless the repository is public."""
         challenge = Challenge.find(refusal.headers)
         if request.authorization is not None or refusal.status != 401 or challenge is None:
@@ -185,11 +185,11 @@ class Authorization:
     def _hash(self, authorization: str | None) -> bytes:
         """The cache key for a header, so that no credentials are stored."""
         if authorization is None:
-            return _ANYBODY
+            return _ANONYMOUS
         return hashlib.blake2b(authorization.encode(), key=self._key, digest_size=16).digest()
 
 
-class _Remembered(Generic[Element]):
+class _ExpiringSet(Generic[Element]):
     """A bounded set whose elements expire, at a time in seconds of Unix time."""
 
     def __init__(self, elements_max: int, clock: Callable[[], float]) -> None:

@@ -1,4 +1,4 @@
-"""The rules in force, registry by registry, for people: the page's settings and `skvaller doctor` show them."""
+"""The effective rules of each registry, as the live page and `skvaller doctor` show them."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RuleInForce:
-    """What counts for a registry, for those that match a pattern, or (`*`) for all others.
+    """The rules for one registry, for the registries that match a pattern, or (`*`) for all others.
 
-    `protected_by_others`: this node's own rules would let everybody in. `credentials` names what an operator configured
-    that lets this node in there, and so everybody who asks it.
+    `protected_by_others` means that only another node's rules protect it. `credentials` names the configured headers
+    and certificates that authorize this node there, and with it all of its clients.
     """
 
     registry: str
@@ -30,7 +30,7 @@ class RuleInForce:
 
 
 def rules_in_force(policy: Policy, credentials: Mapping[str, Sequence[str]]) -> list[dict[str, Any]]:
-    """The rules by the name of the registry; `credentials` are what is sent to each besides a client's own."""
+    """The rules, sorted by registry. `credentials` names what each registry gets besides a client's own header."""
     others = {name for rules in policy.others.lists for name, _ in rules}
     rules = []
     for name in sorted({*policy.registries, *others, *credentials, "*"}):

@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from mirror.stores import Store
 
 OBJECTS_MAX: Final = 16384
-"""Objects whose origins are remembered. They are asked for again when what is remembered does not suffice."""
+"""How many objects' origins are cached. The store is asked again if the cached ones do not allow a request."""
 
 
 class Provenance:
-    """A store in front of which it is asked whose an object is."""
+    """Wraps a store, and serves an object only if its recorded origins allow the requested repository."""
 
     def __init__(self, store: Store, policy: Callable[[], Policy]) -> None:
         self._store = store
@@ -52,17 +52,17 @@ class Provenance:
 
     @property
     def keeps(self) -> bool:
-        """As the store does."""
+        """Whether the store keeps the objects that pass through the agent."""
         return self._store.keeps
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the store does."""
+        """Describe a stored object, if its origins allow the request."""
         descriptor = await self._store.resolve(request)
         await self._check(request, descriptor.digest)
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """As the store does."""
+        """Open a stored object, if its origins allow the request."""
         content = await self._store.open(request)
         try:
             await self._check(request, content.descriptor.digest)
@@ -78,39 +78,39 @@ class Provenance:
         protection = self._policy().protection
         provenance = {}
         for digest, data in (await self._store.referring(subject)).items():
-            origins = self._meant(protection, await self._store.origins(digest))
-            if repository in origins and (not protection or self._may(protection, repository, origins)):
+            origins = self._with_ports(protection, await self._store.origins(digest))
+            if repository in origins and (not protection or self._allows(protection, repository, origins)):
                 provenance[digest] = data
         return provenance
 
     async def _check(self, request: Request, digest: Digest) -> None:
-        """Raises `NotFoundError`, and `UnavailableError` when the store cannot say whose an object is."""
+        """Raise `NotFoundError` if the origins forbid the request, and `UnavailableError` if they are unreadable."""
         repository = request.repository
-        protection = self._kept_to(request)
-        if not protection or self._may(protection, repository, self._origins.get(digest, frozenset())):
+        protection = self._protection_for(request)
+        if not protection or self._allows(protection, repository, self._origins.get(digest, frozenset())):
             return
         origins = self._origins[digest] = await self._store.origins(digest)
         self._origins.move_to_end(digest)
         if len(self._origins) > OBJECTS_MAX:
             self._origins.popitem(last=False)
-        if not self._may(protection, repository, origins):
+        if not self._allows(protection, repository, origins):
             raise NotFoundError(f"{digest} is not stored here under {repository}")
 
-    def _kept_to(self, request: Request) -> Protection:
-        """What this node protects, and the member that asks."""
+    def _protection_for(self, request: Request) -> Protection:
+        """The registries that this node or the requesting member protects."""
         own = self._policy().protection
         return own | Protection.parse(request.protection) if request.protection else own
 
-    def _may(self, protection: Protection, repository: Repository, origins: frozenset[Repository]) -> bool:
-        origins = self._meant(protection, origins)
+    def _allows(self, protection: Protection, repository: Repository, origins: frozenset[Repository]) -> bool:
+        origins = self._with_ports(protection, origins)
         known = {origin.registry for origin in origins}
         protected = {registry for registry in known if protection.may_cover(registry)}
         if protection.covers(repository.registry):
             return repository in origins and (self._store.keeps or protected <= {repository.registry})
         return known > protected and (self._store.keeps or not protected)
 
-    def _meant(self, protection: Protection, origins: frozenset[Repository]) -> frozenset[Repository]:
-        """The repositories that the store's notes stand for."""
+    def _with_ports(self, protection: Protection, origins: frozenset[Repository]) -> frozenset[Repository]:
+        """The origins with the ports that containerd omits."""
         if self._store.keeps:
             return origins
         return frozenset(Repository(protection.registry_at(each.registry), each.name) for each in origins)

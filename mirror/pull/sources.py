@@ -209,11 +209,11 @@ class _StoreFallback:
         return until is not None and until > asyncio.get_running_loop().time()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Describe an object."""
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """As the source does, for the rest of an object."""
+        """Open the rest of an object, and remember that the store's file is unreadable."""
         self._unreadable[request.digest] = asyncio.get_running_loop().time() + UNREADABLE_S
         self._unreadable.move_to_end(request.digest)
         if len(self._unreadable) > UNREADABLE_MAX:

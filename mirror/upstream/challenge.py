@@ -1,7 +1,4 @@
-"""What a registry says when it wants to know who asks (`WWW-Authenticate`), as far as the agent has to understand it.
-
-The agent answers no challenge with credentials, since it has none. It may ask for a token as nobody in particular, to
-learn whether a repository is public.
+"""Parses a registry's challenge (`WWW-Authenticate`) and its token server's response.
 
 Source: RFC 9110 section 11.6.1; distribution's "Token Authentication Specification".
 """
@@ -30,7 +27,7 @@ _ESCAPED = re.compile(r"\\(.)")
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """A Bearer challenge: where tokens are, and for what."""
+    """A Bearer challenge: the URL of the token server, and the service and scope to request."""
 
     realm: str
     service: str = ""
@@ -38,12 +35,12 @@ class Challenge:
 
     @classmethod
     def find(cls, headers: Iterable[tuple[str, str]]) -> Challenge | None:
-        """The Bearer challenge among an answer's headers, if there is one that can be used."""
+        """The first usable Bearer challenge in a response's headers, if any."""
         for scheme, values in _challenges(value for name, value in headers if name.lower() == "www-authenticate"):
             if scheme != "bearer":
                 continue
             challenge = cls(values.get("realm", ""), values.get("service", ""), values.get("scope", ""))
-            with suppress(ValueError):  # no URL, or bytes that are no text
+            with suppress(ValueError):  # the realm is no URL, or is not valid UTF-8
                 challenge.url.encode()
                 if urlsplit(challenge.realm).scheme in {"http", "https"}:
                     return challenge
@@ -51,13 +48,13 @@ class Challenge:
 
     @property
     def url(self) -> str:
-        """Where to get a token, without saying who asks."""
+        """The URL of the token request."""
         query = urlencode({key: value for key, value in (("service", self.service), ("scope", self.scope)) if value})
         return f"{self.realm}{'&' if '?' in self.realm else '?'}{query}"
 
 
 def _challenges(values: Iterable[str]) -> Iterator[tuple[str, dict[str, str]]]:
-    """The schemes of all challenges with their parameters, all names in lower case; a header may have several."""
+    """The scheme and parameters of each challenge, with names in lower case. A header may have several."""
     for value in values:
         scheme, parameters = "", dict[str, str]()
         for match in _PART.finditer(value):
@@ -71,7 +68,7 @@ def _challenges(values: Iterable[str]) -> Iterator[tuple[str, dict[str, str]]]:
 
 
 def read_token(body: bytes) -> str | None:
-    """The token in a token server's answer; None when there is none."""
+    """The token in a token server's response; None if there is none."""
     try:
         answer = orjson.loads(body.removeprefix(BOM_UTF8))
     except orjson.JSONDecodeError:
@@ -81,12 +78,12 @@ def read_token(body: bytes) -> str | None:
 
 
 def is_basic(authorization: str | None) -> bool:
-    """Whether a client's header has a password in it."""
+    """Whether a client's header contains a password."""
     return authorization is not None and authorization[:6].lower() == "basic "
 
 
 def expires_at(authorization: str) -> float | None:
-    """When a Bearer token ends, in seconds of Unix time, if it is a JWT that says so. It is not verified here."""
+    """When a Bearer token expires, in seconds of Unix time, if it is a JWT that says so. It is not verified."""
     parts = authorization.partition(" ")[2].split(".")
     if len(parts) != 3:
         return None

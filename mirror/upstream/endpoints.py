@@ -1,11 +1,11 @@
-"""How upstream registries are reached: at `https://<name>`, except where it is known or set otherwise.
+"""The endpoints of each registry. The default is `https://<name>`.
 
-A registry has a list of endpoints: other mirrors that are asked before it, and then itself. They come from the
-configuration file (`mirror.config.settings.registry_table`), else from the hosts.toml that led the runtime to them
-before (`mirror.config.runtimes.existing_hosts`).
+A registry has a list of endpoints: its other mirrors, which are asked first, and then the registry itself. They come
+from the configuration file (`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
+(`mirror.config.runtimes.existing_hosts`).
 
-A protected registry says whom it lets in (`mirror.pull.authorization`), so it is never asked with credentials that
-were set for it: what it lets the operator have is not for everybody.
+A protected registry authorizes each client (`mirror.pull.authorization`). So it never gets an Authorization header that
+the operator configured, which would give every client the operator's permissions.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FOR_ALL: Final = "_default"
-"""The name under which endpoints were taken over for every registry that has none of its own."""
+"""The name of the hosts.toml that applies to every registry without its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where an API is, and how it is spoken to.
+    """The URL of a registry API, and the settings for connecting to it.
 
-    `url` has no slash at its end. `override_path`: it has the whole path, so no /v2 comes after it. `ca_files` are
-    trusted beside the system's certificates; `client_certificates` are pairs of a certificate and a key (None: both
-    are in one file). `headers` go along with each request, and may be secret.
+    `url` has no trailing slash. With `override_path` it includes the API path, so /v2 is not appended. `ca_files` are
+    trusted in addition to the system's CAs. `client_certificates` are pairs of a certificate and its key, which is None
+    if one file has both. `headers` are sent with each request, and may be secret.
     """
 
     url: str
@@ -42,15 +42,15 @@ class Endpoint:
     skip_verify: bool = False
     headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     resolves: bool = True
-    """Whether it may be asked what a tag means."""
+    """Whether it may resolve tags."""
     gives: bool = True
-    """Whether it may be asked for objects; one that is there for pushes alone may not."""
+    """Whether it may serve objects. An endpoint that is only for pushes may not."""
     rewrites: tuple[tuple[str, str], ...] = ()
-    """Regular expressions for names of repositories, each with its replacement in Go's way (`$1`); K3s has them."""
+    """Regular expressions for repository names, each with its replacement in Go's syntax (`$1`), as K3s writes them."""
     lets_log_in: bool = field(default=False, compare=False)
-    """Whether a runtime is led to log in there: it would without the agent, since its own files name it."""
+    """Whether the agent relays its challenge. The runtime's own files name it, so the runtime would log in there."""
     is_proxy: bool = field(default=False, compare=False)
-    """Whether it has to be told which registry is meant (`ns`), although it is asked in that one's place."""
+    """Whether requests have to name the registry (`ns`), although this endpoint replaces that registry."""
     tls_first: bool = False
     """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
     lacks_files: bool = field(default=False, compare=False)
@@ -60,33 +60,33 @@ class Endpoint:
 
     @staticmethod
     def read_url(text: object) -> str:
-        """Check the URL of an endpoint; raises ValueError that says what is allowed."""
+        """Validate the URL of an endpoint. Raises a ValueError that says what is allowed."""
         allowed = "an http:// or https:// URL without query or fragment"
         try:
             parts = urlsplit(str(text))
             port = parts.port
-        except ValueError:  # half an IPv6 address, or a port that is no port
+        except ValueError:  # an incomplete IPv6 address, or an invalid port
             raise ValueError(allowed) from None
         if parts.scheme not in {"http", "https"} or not parts.hostname or port == 0 or parts.query or parts.fragment:
             raise ValueError(allowed)
         if parts.username is not None or parts.password is not None:
-            raise ValueError("a URL without credentials: the agent holds none")
+            raise ValueError("a URL without credentials; put a login for a cache in cache_auth_file")
         return str(text).rstrip("/")
 
     def address(self, path: str) -> str:
-        """The URL of what a registry has at `path` (`/v2/...`)."""
+        """The URL of an API path (`/v2/...`) at this endpoint."""
         if self.rewrites and (parts := _REPOSITORY.match(path)):
             path = f"/v2/{rewritten(parts[1], self.rewrites)}{path[parts.end(1) :]}"
         return self.url + path.removeprefix("/v2") if self.override_path else self.url.removesuffix("/v2") + path
 
     def with_login(self, login: str | None) -> Endpoint:
-        """The same endpoint with this Authorization header, if there is one. Like all `headers`, it stays there."""
+        """A copy with this Authorization header, if there is one. Like all `headers`, it follows no redirect."""
         if login is None:
             return self
         return replace(self, headers=(*self.without_credentials().headers, ("Authorization", login)))
 
     def without_credentials(self) -> Endpoint:
-        """The same place, which is told only what a client says of itself."""
+        """A copy without the configured Authorization header."""
         others = tuple((name, value) for name, value in self.headers if name.lower() != "authorization")
         return replace(self, headers=others)
 
@@ -113,10 +113,10 @@ _GROUP = re.compile(r"\$(?:\{(\w+)\}|(\$|\w+))")
 
 @dataclass(frozen=True, slots=True)
 class ExistingHosts:
-    """What was taken over: mirrors, and the registry itself where its name does not say where it is.
+    """What a hosts.toml configures: the mirrors, and the registry `itself` if it has settings.
 
-    Without a `url`, `itself` is where the name says, and only how it is spoken to was set. With `replaces_registry` the
-    last mirror is asked in the registry's place, with the client's credentials, and the registry is not.
+    If `itself` has no `url`, it is at its default address. With `replaces_registry`, the last mirror is asked instead
+    of the registry, with the client's credentials.
     """
 
     mirrors: tuple[Endpoint, ...] = ()
@@ -133,11 +133,11 @@ class RuntimeTls:
 
 
 KNOWN: Final[Mapping[str, Endpoint]] = {"docker.io": Endpoint("https://registry-1.docker.io")}
-"""Registries whose API lives under another name than theirs."""
+"""The registries whose API is on another host than their name."""
 
 
 def usual_endpoint(name: str) -> Endpoint:
-    """Where a registry is of which nothing is set."""
+    """The endpoint of a registry that has no settings."""
     return KNOWN.get(name) or Endpoint(f"https://{name}")
 
 
@@ -152,7 +152,7 @@ def read_host(url: str) -> str:
 
 
 class Registries:
-    """Every registry by its name. `configured` comes before what was `taken` over."""
+    """The endpoints of all registries. `configured` ones take precedence over those `taken` from hosts.toml files."""
 
     def __init__(
         self, configured: Mapping[str, tuple[Endpoint, ...]], taken: Mapping[str, ExistingHosts] | None = None
@@ -166,14 +166,14 @@ class Registries:
         taken: Mapping[str, ExistingHosts],
         is_protected: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """Set all anew. Requests under way end as they began; certificates are read again."""
+        """Replace all settings. Running requests keep the old ones, and certificates are read again."""
         self._configured = configured
         self._taken = taken
         self._is_protected = is_protected
         self._contexts.clear()
 
     def endpoints(self, name: str) -> tuple[Endpoint, ...]:
-        """Where to ask for a registry, in this order; the last one is the registry itself."""
+        """A registry's endpoints in the order in which they are asked. The last one is the registry itself."""
         if configured := self._configured.get(name):
             return configured
         taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
@@ -187,7 +187,8 @@ class Registries:
             itself = replace(itself, is_proxy=urlsplit(itself.url).netloc.lower() not in usual)
         if (itself.headers or mirrors) and self._is_protected(name):
             itself = itself.without_credentials()
-            mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors)  # its clients log in there alone
+            # clients log in only at the registry
+            mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors)
         return (*mirrors, itself)
 
     def is_runtimes(self, name: str, mirror: Endpoint) -> bool:
@@ -211,12 +212,12 @@ class Registries:
 
     @property
     def configured_urls(self) -> tuple[str, ...]:
-        """Where the operator wants us to go, whatever address that is."""
+        """The URLs that the operator configured. The address guard allows them, whatever their address."""
         return tuple(endpoint.url for endpoint in self._all() if endpoint.url)
 
     @property
     def credentials(self) -> Mapping[str, list[str]]:
-        """What an operator configured that may let this node in: names of headers and certificates, by registry."""
+        """The names of the configured headers and client certificates, which may authorize this node, by registry."""
         found: dict[str, list[str]] = {}
         existing = {name: (*each.mirrors, *filter(None, [each.itself])) for name, each in self._taken.items()}
         for name, endpoints in {**existing, **self._configured}.items():

@@ -1,8 +1,8 @@
-"""Whose a runtime's token is: the registry's, or that of a cache before it that wants to know who asks.
+"""Records which endpoint a runtime's token is for: the registry, or a cache in front of it.
 
-A runtime answers the challenge that it is given, and shows the token to the agent from then on without saying who gave
-it. So it belongs to the place that it is first shown to, and no other one sees it. A password belongs to the image, and
-is for each place that wants one, as without the agent.
+A runtime answers the challenge that the agent relays, and then sends the token without saying who issued it. So a token
+belongs to the first endpoint that the agent sends it to, and no other endpoint sees it. A password belongs to the
+image, and goes to every endpoint that asks for one, as it would without the agent.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from typing import Final
 from mirror.upstream.challenge import is_basic
 
 TOKENS_MAX: Final = 4096
-"""Of more, those are forgotten that came first."""
+"""Beyond this, the oldest token is forgotten."""
 
 
 class Logins:
-    """Tokens, as hashes, each with the URL of its place."""
+    """The hashes of tokens, each with the URL of its endpoint."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
-        self._places: OrderedDict[bytes, str] = OrderedDict()
+        self._urls: OrderedDict[bytes, str] = OrderedDict()
 
     def place(self, authorization: str | None) -> str | None:
-        """Whose a header is; None when it is no token, or nobody has seen it yet."""
-        return self._places.get(self._hash(authorization)) if authorization is not None else None
+        """The URL of the endpoint that a header is for; None if it is no token, or has not been sent yet."""
+        return self._urls.get(self._hash(authorization)) if authorization is not None else None
 
     def claim(self, url: str, authorization: str | None) -> bool:
-        """Whether a place may see a header. If nobody has seen it yet, it belongs to this place from now on."""
+        """Whether an endpoint may see a header. A token that has not been sent yet belongs to it from now on."""
         if authorization is None or is_basic(authorization):
             return True
-        place = self._places.setdefault(self._hash(authorization), url)
-        if len(self._places) > TOKENS_MAX:
-            self._places.popitem(last=False)
+        place = self._urls.setdefault(self._hash(authorization), url)
+        if len(self._urls) > TOKENS_MAX:
+            self._urls.popitem(last=False)
         return place == url
 
     def _hash(self, authorization: str) -> bytes:

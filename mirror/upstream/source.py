@@ -1,16 +1,15 @@
-"""The upstream registry, asked as the client asked, with the client's own credentials.
+"""The registries as a source. Each request is sent as the client sent it, with the client's own credentials.
 
-The agent holds none itself. A challenge (401 with WWW-Authenticate) goes back to the client unchanged, so that it
-authenticates to the registry's own token server and comes back with the header that is passed on here. Redirects are
-followed byte for byte, since links to storage are signed; the header goes only to the server that asked for it
-(`mirror.upstream.redirects`). Neither a name nor a redirect can lead to an address that is private to this node
-(`mirror.upstream.address_guard`). A registry's other mirrors are asked first, without the header. If the runtime's own
-files name a mirror that requires a login, the runtime logs in there (`mirror.upstream.logins`).
+A challenge (401 with WWW-Authenticate) goes back to the client unchanged. The client then authenticates to the
+registry's token server, and comes back with the header that is passed on here. Redirects are followed byte for byte,
+because links to storage are signed. The header goes only to the server that asked for it (`mirror.upstream.redirects`).
+Neither a name nor a redirect can lead to an address that is private to this node (`mirror.upstream.address_guard`). A
+registry's other mirrors are asked first (`mirror.upstream.mirrors`), and the agent may have a login for them
+(`mirror.upstream.cache_logins`).
 
-A 2xx is content, if it matches the request. A 4xx belongs to this client and is relayed only to it. A 429, a 5xx, a
-timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. If a
-mirror fails, the next one is asked, and finally the registry. While only this agent cannot reach a registry
-(`mirror.pull.outages.detection`), requests to it fail at once.
+A 2xx is content, if it matches the request. A 4xx applies to this client and is relayed only to it. A 429, a 5xx, a
+timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. While
+only this agent cannot reach a registry (`mirror.pull.outages`), requests to it fail at once.
 """
 
 from __future__ import annotations
@@ -83,8 +82,9 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT_S: Final = 5.5
 """After this a download is left to the runtime. A pull of a known tag connects again (`mirror.pull.outages`)."""
 READ_TIMEOUT_S: Final = 24.0
-"""The longest silence before the first bytes of an answer's body: a little less than a client waits for its answer
-(`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`), since it would begin to wait anew at the registry."""
+"""The longest silence before the first bytes of a response's body. It is a little less than a client waits
+(`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`), because a client that falls back has to wait again at the registry.
+"""
 BODY_S_MAX: Final = 10.0
 """The time limit for a small body that is read whole, such as a token or a list."""
 TOKEN_BYTES_MAX: Final = 64 * 1024
@@ -92,7 +92,7 @@ TOKEN_BYTES_MAX: Final = 64 * 1024
 GREETING_S_MAX: Final = 4.0
 """How long a registry may take to report whether it requires authentication."""
 SILENT_GREETING_S_MAX: Final = 0.2
-"""The same for a registry that did not answer a request in the last `SILENT_S`, nor any since."""
+"""The limit for a registry whose latest request, within `SILENT_S`, got no answer."""
 
 PROBE_S_MAX: Final = 6.0
 """How long each request of a probe may take: a little more than connecting may."""
@@ -110,10 +110,10 @@ _USUAL: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encodin
 
 
 class Attesting(Protocol):
-    """The registries."""
+    """The part of `Upstream` that authorizes clients."""
 
     async def authorize(self, request: Request) -> Descriptor:
-        """May this client have it? The registry itself answers. Raises `SourceError`."""
+        """Ask the registry itself whether this client may have an object. Raises `SourceError`."""
         ...
 
     async def token_for_anybody(self, registry: str, challenge: Challenge) -> str:
@@ -160,7 +160,7 @@ class Upstream:
         await self._guard.close()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Ask by HEAD, or by GET where that is refused or says too little."""
+        """Describe an object with HEAD, or with GET if HEAD is refused or its headers are incomplete."""
         with request.trace.failures_of("upstream"):
             return await self._mirrors.first(request, self._describe)
 
@@ -395,7 +395,7 @@ class Upstream:
 
     async def _describe(self, endpoint: Endpoint, request: Request) -> Descriptor:
         describe = self._describe_blob if request.kind is Kind.BLOB else self._describe_manifest
-        has_password = is_basic(request.authorization)  # it is not tried twice: accounts are locked for less
+        has_password = is_basic(request.authorization)  # it is not tried twice, which could lock the account
         async with asyncio.timeout(self._answer_s_max(endpoint, request)):
             if has_password and request.kind is Kind.BLOB:
                 return await describe(endpoint, request)
@@ -454,7 +454,7 @@ class Upstream:
         return None if is_itself or may_be_slow(endpoint, request) else MIRROR_S_MAX
 
     async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
-        """An answer of `OPENED`; raises `RefusedError` or `UnavailableError` otherwise."""
+        """A response whose status is in `OPENED`. Otherwise raises `RefusedError` or `UnavailableError`."""
         registry = request.repository.registry
         itself = endpoint == self._itself(registry)
         path = _path(endpoint, request.repository, request.kind, request.reference, is_mirror=not itself)

@@ -76,13 +76,13 @@ MUTANTS = (
     Mutant(
         "whom the registry lets in opens it for all",
         "mirror/pull/authorization.py",
-        "        if authorization is None:\n            return _ANYBODY",
-        "        if True:\n            return _ANYBODY",
+        "        if authorization is None:\n            return _ANONYMOUS",
+        "        if True:\n            return _ANONYMOUS",
     ),
     Mutant(
         "whose an object is does not matter",
         "mirror/pull/provenance.py",
-        "        if not self._may(protection, repository, origins):",
+        "        if not self._allows(protection, repository, origins):",
         "        if False:",
     ),
     Mutant(

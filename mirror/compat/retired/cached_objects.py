@@ -155,7 +155,7 @@ def switched_at_hand(self: Switched, request: Request) -> Content | None:
 
 def provenance_at_hand(self: Provenance, request: Request) -> Content | None:
     """As the store does, where it is known already whose an object is."""
-    protection = self._kept_to(request)
-    if protection and not self._may(protection, request.repository, self._origins.get(request.digest, frozenset())):
+    protection = self._protection_for(request)
+    if protection and not self._allows(protection, request.repository, self._origins.get(request.digest, frozenset())):
         return None
     return cast("PromptSource", self._store).at_hand(request)

@@ -1,1 +1,1 @@
-"""The OCI API in front of a source: path, headers, answer, and who may ask on which port."""
+"""The OCI API in front of a source: it parses requests, sends responses, and restricts who may use each port."""

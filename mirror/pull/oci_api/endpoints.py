@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.registry")
 
 ANSWER_S_MAX: Final = 25.0
-"""All waits before a status line together: containerd 2.3 gives up on an answer after 30 s, others never do."""
+"""The limit for all waits before the status line. containerd 2.3 gives up after 30 s, and earlier ones never do."""
 
 JSON: Final = "application/json"
 _READER: Final = READER_HEADER.lower()
@@ -73,15 +73,15 @@ def create_registry(
     blob_wait_s: float = 0.0,
     lag_s: Callable[[], float] = float,
 ) -> Starlette:
-    """A read-only registry that answers from `source`, and from `lists` where content is to be discovered.
+    """A read-only registry that serves objects from `source`, and tags and referrers from `lists`.
 
-    A mirror stands for many registries, and each request names one. If the app serves only one, `itself` is its name.
+    A mirror serves many registries, and each request names one. If the app serves only one, `itself` is its name.
     `greet` receives the Authorization header of a request for `/v2/`, and raises `RefusedError` if the client must
     authenticate first.
 
-    Every request passes through `middleware`. `admits` is ignored. The answer for a blob may take `blob_wait_s` longer
-    than `ANSWER_S_MAX`, for clients that cannot fall back. The limit shrinks by `lag_s`, because an overloaded agent
-    reads the request late and sends its answer late.
+    Every request passes through `middleware`. `admits` is ignored. The response for a blob may take `blob_wait_s`
+    longer than `ANSWER_S_MAX`, for clients that cannot fall back. The limit shrinks by `lag_s`, because an overloaded
+    agent reads the request late and sends its response late.
     """
     registry = Registry(source, observer, itself, greet, blob_wait_s, lag_s=lag_s)
     routes = [Route("/v2/", registry.version)]
@@ -116,7 +116,7 @@ class Registry:
         self._greet = greet
 
     async def version(self, http: HttpRequest) -> Response:
-        """`/v2/`: this is a registry. An app that serves many registries requires no credentials here."""
+        """Answer `/v2/`, the API's version check. An app that serves many registries requires no credentials here."""
         if self._greet is not None:
             try:
                 await self._greet(http.headers.get("authorization"))
@@ -130,11 +130,11 @@ class Registry:
         return await self._answer(scope, unknown, partial(self._object, scope, asked))
 
     async def listing(self, lists: Lists, http: HttpRequest) -> Response:
-        """The tags of a repository, or what refers to a manifest."""
+        """The tags of a repository, or the referrers of a manifest."""
         return await self._answer(http.scope, Code.NAME_UNKNOWN, partial(self._listing, lists, http))
 
     async def http_error(self, http: HttpRequest, error: Exception) -> Response:
-        """What the router refuses, in OCI's words: pushes are unsupported, other paths unknown."""
+        """Turn the router's errors into OCI errors: pushes are unsupported, and other paths are unknown."""
         assert isinstance(error, HTTPException)
         answer = ResponseRecord(time.monotonic(), http.method)
         if error.status_code == 405 or http.method not in {"GET", "HEAD"}:

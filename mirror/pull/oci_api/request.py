@@ -1,7 +1,7 @@
-"""What a client means: path, query and headers of HTTP, read into types that cannot be wrong.
+"""Parses the path, query and headers of an HTTP request into validated types.
 
-A mirror stands for many registries, and `?ns=` says which. podman and skopeo send none: there it is the first component
-of the path, or goes with the port (`mirror.config.settings.registry_ports`).
+A mirror serves many registries, and `?ns=` names one. podman and skopeo do not send it. For them, the registry is the
+first component of the path, or belongs to the port (`mirror.config.settings.registry_ports`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _KINDS: Final = {kind.value: kind for kind in Kind}
 
 
 class AskedObject(NamedTuple):
-    """An object as the path names it; nothing of it is checked yet. `name` is that of a repository."""
+    """An object as the path names it, not yet validated. `name` is the repository's."""
 
     name: str
     kind: Kind
@@ -48,7 +48,7 @@ class AskedObject(NamedTuple):
 
 
 def read_path(path: str) -> AskedObject | None:
-    """What `/v2/<name>/blobs/<digest>` and `/v2/<name>/manifests/<reference>` ask for; None for any other path."""
+    """Parse `/v2/<name>/blobs/<digest>` or `/v2/<name>/manifests/<reference>`; None for any other path."""
     before, _, reference = path.rpartition("/")
     before, _, kind = before.rpartition("/")
     if kind not in _KINDS or not reference or not before.startswith("/v2/"):
@@ -57,7 +57,7 @@ def read_path(path: str) -> AskedObject | None:
 
 
 def read_headers(scope: Scope) -> dict[str, str]:
-    """The headers by their names in lower case; one that is there several times is a list (RFC 9110 section 5.3)."""
+    """The headers by their lower-case names. Repeated ones are joined with commas (RFC 9110 section 5.3)."""
     headers: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
         name, value = raw_name.decode("latin-1"), raw_value.decode("latin-1")
@@ -68,9 +68,9 @@ def read_headers(scope: Scope) -> dict[str, str]:
 def read_request(
     asked: AskedObject, query: bytes, headers: Mapping[str, str], itself: str, watch: Callable[[Step], None]
 ) -> Request:
-    """Read path, query and headers into a request that is known to be valid. Raises `RequestError`.
+    """Parse and validate a request for an object. Raises `RequestError`.
 
-    `watch` is told of the steps that are taken for it.
+    `watch` is called with each step of the request's trace.
     """
     registry = _named_registry(query)
     try:
@@ -109,7 +109,7 @@ def read_listing(http: HttpRequest, headers: Mapping[str, str], itself: str) -> 
 
 
 def read_registry(scope: Scope) -> str:
-    """The registry that a request is about; whether that is a registry's name is not checked."""
+    """The registry that a request names, not validated."""
     named = _named_registry(scope["query_string"])
     return scope["path"].removeprefix("/v2/").partition("/")[0] if named is None else named
 
@@ -128,13 +128,13 @@ def _named_registry(query: bytes) -> str | None:
 
 
 def _refusal(error: InvalidReferenceError) -> RequestError:
-    """What the grammar refuses, in OCI's words."""
+    """The OCI error for an invalid name or digest."""
     code = Code.DIGEST_INVALID if isinstance(error, InvalidDigestError) else Code.NAME_INVALID
     return RequestError(code, str(error))
 
 
 def _read_range(headers: Mapping[str, str], reference: Reference) -> ByteRange | None:
-    """The part that is asked for; the whole when the client has a part of another object (RFC 9110, "If-Range")."""
+    """The requested range; None if the client has a part of another object (RFC 9110, "If-Range")."""
     condition = headers.get("if-range")
     if condition is not None and condition != entity_tag(reference):
         return None
@@ -148,5 +148,5 @@ def has_already(headers: Mapping[str, str], digest: Digest) -> bool:
 
 
 def entity_tag(reference: Reference) -> str:
-    """The ETag of an object is its digest. What a tag means is not known yet, so it is no entity's tag."""
+    """An object's ETag, which is its digest. For a tag, the digest is not known yet, so the result matches no ETag."""
     return f'"{reference}"'
