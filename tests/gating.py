@@ -1,4 +1,4 @@
-"""Builds the agent's `Admission`, which applies the operator's policy to pulls, for tests that need no cluster."""
+"""The admission of a pull with the operator's policy, for tests that need no cluster."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ class Explaining(Protocol):
 
 
 class Registry(Attesting, Explaining, Lists, Protocol):
-    """All the registry operations that `Admission` needs."""
+    """The parts of a registry that admission uses."""
 
 
 @dataclass
 class Heard:
-    """A fake tag cache for a single node. It also records the digests that the store was told to remember."""
+    """The tags that a cluster of one node knows, and the digests that its store has recorded."""
 
     tags: dict[Tag, Known] = field(default_factory=dict)
     remembered: list[Digest] = field(default_factory=list)
@@ -50,9 +50,7 @@ class Heard:
 
 @dataclass
 class Alone:
-    """A fake shared tag lookup that always asks the registry. `asked` records each call's age limit and invalidation
-    time.
-    """
+    """A registry that no other node asks. `asked` has each request's maximum age and time of invalidation."""
 
     registry: Explaining
     age_s: float = 0.0

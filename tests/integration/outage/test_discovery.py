@@ -1,4 +1,4 @@
-"""Lists of tags on real parts: as the registry has them, and page by page as the cluster knows them without it."""
+"""Lists of tags on real parts: from the registry, and during an outage page by page from the cluster."""
 
 from __future__ import annotations
 

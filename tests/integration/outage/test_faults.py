@@ -1,13 +1,12 @@
-"""What can go wrong with a source in the middle of a pull, and that the pull ends well in spite of it.
+"""A pull succeeds although its source fails in the middle of it.
 
-In each case a real containerd pulls through its agent with CRI's PullImage, and ends with the right image in the same
-call. A bad upstream is a server between the agent and the registry (the runtime itself knows the registry's own
-address, to which it falls back). A bad peer is a member of the cluster that claims the layers. Both are processes on
-machines of their own.
+In each case a real containerd pulls through its agent with CRI's PullImage, and gets the right image in the same call.
+A bad upstream is a server between the agent and the registry. The runtime knows the registry's own address, and falls
+back to it. A bad peer is a member of the cluster that claims to hold the layers. Both are processes on their own
+machines.
 
-Beside the runtime a plain client asks the same agent for the same layers: what it is given is right, and ends by EOF.
-Where a source goes wrong it asks after the runtime, whose request is the one that meets the fault; what is in flight
-then, the two share.
+A plain client requests the same layers from the same agent. Its bytes must be right, and must end with EOF. It asks
+after the runtime, so the runtime's request meets the fault, and the two share the running transfer.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ SMALL, LARGE = 1 * MEGABYTE, 12 * MEGABYTE
 SPOOL_BYTES = 4 * MEGABYTE
 """The file system under the third node's spool: less than a layer."""
 HUNG_S = 5.0
-"""Longer than its watchdog lets an agent's loop be silent; but one that was stopped as a whole did not hang."""
+"""Longer than the watchdog lets an agent's loop be silent. An agent that was stopped as a whole did not hang."""
 STALLED_S = 75
 """The agent's timers take 56 s: 6 to notice the stall, 25 for another source, and 25 for the runtime's own retry.
 One more attempt would take over 80 s."""
@@ -60,14 +59,14 @@ class Scene:
         return await self.registry.publish(f"lib/{name}:v1", [SMALL, LARGE])
 
     async def claim(self, image: Image, *digests: Digest) -> None:
-        """Let the bad peer say that it has these objects of the image, and wait until the agents have heard."""
+        """Make the bad peer advertise these objects of the image, and wait until the agents know."""
         self.peer.claim(*digests)
         await self.would_ask(NAME, image, *digests)
 
     async def would_ask(self, holder: str, image: Image, *digests: Digest) -> None:
         """Wait until the agents know that only this member has the objects, and the first would ask it for them.
 
-        An earlier test may have killed or paused the member. An agent then passes it over until a probe succeeds.
+        An earlier test may have killed or paused the member. An agent then skips it until a probe succeeds.
         """
         await all_see(self.agents, digests, holder)
 
@@ -108,7 +107,7 @@ async def cluster() -> AsyncGenerator[Scene]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def scene(cluster: Scene) -> AsyncGenerator[Scene]:
-    """The cluster, well-behaved and with all its agents."""
+    """The cluster with all its agents, and without faults."""
     yield cluster
     for server in (cluster.upstream, cluster.peer):
         server.heal()
@@ -121,14 +120,14 @@ async def scene(cluster: Scene) -> AsyncGenerator[Scene]:
 
 
 THROTTLED = "throttled to a hundredth"
-"""Not for the upstream: nobody else has the object, so a slow registry is stayed with."""
+"""Not for the upstream: no other source has the object, so the agent stays with a slow registry."""
 CASES = [case for case in FAULTS if case not in {"Content-Length too short", "flipped byte"}]
 CUT = {*(case for case in CASES if case.startswith("killed")), "reset", "stalled", "truncated"}
-"""By these a bad upstream ends the answer to a client that was given a part."""
+"""The faults with which a bad upstream ends a response that has begun."""
 
 
 async def endings(node: Node, image: Image, source: BadMachine | None = None) -> list[Ending]:
-    """What a plain client gets of the layers; with a source, it asks for each when that was asked by the runtime."""
+    """What a plain client gets of the layers. With a source, it requests each after the runtime has asked there."""
     place = (str(CLIENT_PORT), image.name.rpartition(":")[0], image.layout, source.asked_file if source else "")
     program = (sys.executable, "-m", "tests.integration.witness", *place, *map(str, image.layers()))
     lines = await node.run(*program, environment={"PYTHONPATH": str(ROOT)})
@@ -136,12 +135,12 @@ async def endings(node: Node, image: Image, source: BadMachine | None = None) ->
 
 
 def large(image: Image) -> Digest:
-    """The layer that is not verified before its first byte goes out."""
+    """The layer that is not verified before its first byte is sent."""
     return max(image.layers(), key=lambda digest: image.layers()[digest])
 
 
 def small(image: Image) -> Digest:
-    """The layer that is."""
+    """The layer that is verified first."""
     return min(image.layers(), key=lambda digest: image.layers()[digest])
 
 
@@ -164,7 +163,7 @@ async def test_a_pull_outlives_a_bad_peer(scene: Scene, case: str) -> None:
 
 
 async def outlived(scene: Scene, image: Image, source: BadMachine, case: str, within_s: float) -> list[Ending]:
-    """The first node pulls while the source does this to both layers; what another client got of them."""
+    """The first node pulls while the source has this fault for both layers. Returns what another client got."""
     source.spoil(image, case)
     took_s, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source))
     assert took_s < within_s
@@ -198,7 +197,7 @@ async def test_a_large_layer_of_a_wrong_size_is_replaced_and_no_pull_fails(scene
         server.heal()
 
 
-async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_giver_is_not_asked_again(scene: Scene) -> None:
+async def test_wrong_bytes_in_a_large_layer_fail_one_pull_and_their_source_is_not_asked_again(scene: Scene) -> None:
     image = await scene.publish("wrong")
     before = await scene.agents[0].metric("skvaller_blamed_deliveries_total")
     scene.peer.spoil(image, "flipped byte", large(image))
@@ -241,7 +240,7 @@ async def test_a_spool_on_a_full_disk_costs_no_pull(scene: Scene) -> None:
 
 @asynccontextmanager
 async def slow_link(node: Node) -> AsyncGenerator[None]:
-    """What the node sends goes out at the rate `SLOW`."""
+    """Limit the node's outgoing rate to `SLOW`."""
     shape = ("tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", SLOW, "burst", "64kb", "latency", "200ms")
     await node.run(*shape)
     try:
@@ -254,9 +253,8 @@ async def slow_link(node: Node) -> AsyncGenerator[None]:
 async def pulling_from_a_slow_holder(
     scene: Scene, name: str, *, dies: bool = False
 ) -> AsyncGenerator[tuple[Image, asyncio.Task[float]]]:
-    """The first node pulls what the second has; the pull is under way, and far from its end.
-
-    The other client is given all of it, unless its agent `dies`.
+    """The first node pulls from the second, and is far from done. The other client gets it all unless its agent
+    `dies`.
     """
     one, two = scene.nodes[:2]
     image = await scene.publish(name)
@@ -278,7 +276,7 @@ async def pulling_from_a_slow_holder(
         yield image, pull
         assert image.objects() <= one.content()
         given = await beside
-        # The kernel, which closes the connections of the dead, may reset them: then only the bytes are to be right.
+        # The kernel may reset a dead process's connections. Then only the bytes have to be right.
         assert all(each.right if dies else each.whole for each in given), given
 
 
@@ -291,33 +289,33 @@ async def test_a_layer_that_is_garbage_collected_while_it_is_read_is_read_to_its
         assert scene.registry.bytes_sent(large(image)) == 0
 
 
-async def test_a_holder_that_is_told_to_stop_gives_what_it_has_begun(scene: Scene) -> None:
+async def test_a_holder_that_is_stopped_finishes_its_uploads(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "stopped") as (_, pull):
         stopping = asyncio.create_task(scene.agents[1].process.stop())
         await pull
         await stopping
 
 
-async def test_a_holder_that_hangs_is_left(scene: Scene) -> None:
+async def test_a_pull_leaves_a_holder_that_hangs(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "hung") as (_, pull):
         scene.agents[1].process.pause()
         assert await pull < 25
 
 
-async def test_a_holder_that_is_killed_is_left(scene: Scene) -> None:
+async def test_a_pull_leaves_a_holder_that_is_killed(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "killed") as (_, pull):
         await scene.agents[1].process.kill()
         await pull
 
 
-async def test_an_agent_that_is_told_to_stop_lets_its_own_runtime_end_its_pull(scene: Scene) -> None:
+async def test_an_agent_that_is_stopped_lets_its_runtime_finish_its_pull(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "own-stopped") as (_, pull):
         stopping = asyncio.create_task(scene.agents[0].process.stop())
         await pull
         await stopping
 
 
-async def test_an_agent_that_hangs_for_some_seconds_lets_its_own_runtime_end_its_pull(scene: Scene) -> None:
+async def test_an_agent_that_hangs_for_some_seconds_lets_its_runtime_finish_its_pull(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "own-hung") as (_, pull):
         scene.agents[0].process.pause()
         await asyncio.sleep(HUNG_S)

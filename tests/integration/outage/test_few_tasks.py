@@ -1,4 +1,4 @@
-"""An agent that can start no more threads or processes goes on."""
+"""An agent keeps working when it can start no more threads or processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.lab.requirements import skip_or_fail
 
 
 @pytest.mark.parametrize("more", [0, 2])
-async def test_the_first_look_up_of_a_host_name_needs_no_thread_that_is_not_there(lab: Lab, more: int) -> None:
+async def test_the_first_dns_lookup_needs_no_new_thread(lab: Lab, more: int) -> None:
     if not can_limit("pids"):
         skip_or_fail("this test needs root, and a control group for tasks")
     (node,) = await lab.add_machines(1)

@@ -1,4 +1,4 @@
-"""While the registry cannot say, a tag gives the right image or nothing. On real containerds."""
+"""During an outage, a tag resolves to the right image or to nothing. On real containerds."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def api(agent: Agent, question: str, words: str = "") -> dict:
     return json.loads(answers[-1])
 
 
-async def test_an_old_archive_or_one_for_another_platform_never_takes_the_place_of_the_right_image(lab: Lab) -> None:
+async def test_an_old_archive_or_one_for_another_platform_never_replaces_the_right_image(lab: Lab) -> None:
     registry = await lab.add_registry()
     app, dns = f"{registry.name}/app:v1", f"{registry.name}/dns:v1"
     old, new = Archive(lab, app, "old"), Archive(lab, app, "new")

@@ -1,4 +1,4 @@
-"""What policy keeps out never reaches the sources; a password that was refused is not asked for again."""
+"""A request that the policy excludes reaches no source, and a refused password is not requested again."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def test_by_tag_or_by_digest_the_object_is_opened_by_digest() -> None:
         Policy({"*": RegistryPolicy(exclude=("lib/*",))}),
     ],
 )
-async def test_what_is_not_mirrored_is_not_found_and_nobody_is_asked(policy: Policy) -> None:
+async def test_an_excluded_object_is_not_found_and_no_source_is_asked(policy: Policy) -> None:
     everything = Everything()
     admission = gated(everything, everything, policy)
     assert admission.at_hand(BY_DIGEST) is None
@@ -90,9 +90,7 @@ async def test_what_is_not_mirrored_is_not_found_and_nobody_is_asked(policy: Pol
 
 
 @pytest.mark.parametrize(("authorization", "left"), [("Basic eDp5", 1), ("Bearer x", 2), (None, 2)])
-async def test_after_a_password_that_was_refused_the_challenge_is_left_out(
-    authorization: str | None, left: int
-) -> None:
+async def test_the_response_to_a_refused_password_has_no_challenge(authorization: str | None, left: int) -> None:
     everything = Everything(RefusedError(401, CHALLENGE, b"no"))
     admission = gated(everything, everything)
     requests = [Request(REPOSITORY, Kind.MANIFEST, each, authorization=authorization) for each in (Tag("v1"), DIGEST)]
@@ -106,7 +104,7 @@ async def test_after_a_password_that_was_refused_the_challenge_is_left_out(
     assert refusal.value.headers == CHALLENGE[-left:]
 
 
-async def test_other_nodes_get_nothing_either_when_nothing_is_mirrored() -> None:
+async def test_the_kill_switch_applies_to_peers_too() -> None:
     everything = Everything()
     policy = Policy()
     switched = Switched(everything, lambda: policy, everything)
@@ -122,7 +120,7 @@ async def test_other_nodes_get_nothing_either_when_nothing_is_mirrored() -> None
         await switched.open(BY_DIGEST)
 
 
-async def test_of_a_protected_registry_only_members_that_keep_to_that_are_given_anything() -> None:
+async def test_only_peers_that_protect_a_registry_get_its_objects() -> None:
     everything = Everything()
     protection = Protection.of([("registry.test", True)])
     given = Switched(everything, lambda: Policy(others=protection), everything)
@@ -140,7 +138,7 @@ async def test_of_a_protected_registry_only_members_that_keep_to_that_are_given_
 
 
 @pytest.mark.parametrize("authorize", list(Authorize))
-async def test_what_a_tag_means_is_fetched_early_unless_the_registry_is_asked_whom_to_let_in(
+async def test_a_resolved_manifest_is_fetched_early_unless_its_registry_is_protected(
     authorize: Authorize,
 ) -> None:
     sources, named = Everything(), []

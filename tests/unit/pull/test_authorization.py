@@ -1,4 +1,4 @@
-"""Of a protected registry everybody gets what the registry lets them have, and the registry is asked little."""
+"""A client gets from a protected registry what that registry allows it, at the cost of few requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ALICE, MALLORY, NOBODY = "Bearer alice", "Bearer mallory", "Bearer nobody"
 
 @dataclass
 class Upstream:
-    """A registry that lets in whom it names, to the objects of their repositories."""
+    """A registry that authorizes the listed clients for the objects of their repositories."""
 
     admits: dict[str, set[str | None]] = field(default_factory=lambda: {"team/app": {ALICE}})
     has: dict[str, set[Digest]] = field(default_factory=lambda: {"team/app": {Digest.of(MANIFEST), LAYER, CONFIG}})
@@ -98,7 +98,7 @@ async def test_an_open_registry_is_not_asked(stage: Stage) -> None:
     assert not stage.upstream.asked
 
 
-async def test_who_is_let_in_is_asked_for_once_and_gets_what_the_manifest_lists(stage: Stage) -> None:
+async def test_an_authorized_client_costs_one_request_and_gets_the_manifests_objects(stage: Stage) -> None:
     assert await stage.admitted(manifest_of(ALICE))
     assert await served(stage, manifest_of(ALICE)) == MANIFEST
     for digest in (Digest.of(MANIFEST), CONFIG, LAYER):
@@ -107,7 +107,7 @@ async def test_who_is_let_in_is_asked_for_once_and_gets_what_the_manifest_lists(
 
 
 @pytest.mark.parametrize("authorization", [None, MALLORY])
-async def test_who_is_not_let_in_gets_the_registrys_challenge_although_others_were(
+async def test_an_unauthorized_client_gets_the_challenge_although_others_are_authorized(
     stage: Stage, authorization: str | None
 ) -> None:
     await stage.authorization.check(manifest_of(ALICE))
@@ -118,7 +118,7 @@ async def test_who_is_not_let_in_gets_the_registrys_challenge_although_others_we
         assert refusal.value.headers == CHALLENGE.headers
 
 
-async def test_a_reader_of_one_repository_gets_nothing_of_another_in_its_name(stage: Stage) -> None:
+async def test_a_client_cannot_get_another_repositorys_object_under_its_own_repository(stage: Stage) -> None:
     other = Repository("registry.corp", "other/app")
     stage.upstream.admits["other/app"] = {MALLORY}
     stage.upstream.has["other/app"] = {CONFIG}
@@ -129,7 +129,7 @@ async def test_a_reader_of_one_repository_gets_nothing_of_another_in_its_name(st
         await stage.authorization.check(wanted(LAYER, MALLORY, other))
 
 
-async def test_a_layer_that_reads_like_a_manifest_is_none_and_lists_nothing(stage: Stage) -> None:
+async def test_a_layer_that_looks_like_a_manifest_authorizes_nothing(stage: Stage) -> None:
     foreign = Digest.of(b"of another repository")
     layer = json.dumps({"layers": [{"digest": str(foreign)}]}).encode()
     manifest = json.dumps({"layers": [{"digest": str(Digest.of(layer))}]}).encode()
@@ -143,7 +143,7 @@ async def test_a_layer_that_reads_like_a_manifest_is_none_and_lists_nothing(stag
     assert not await stage.admitted(wanted(foreign, ALICE))
 
 
-async def test_what_a_manifest_says_to_be_elsewhere_is_not_attested(stage: Stage) -> None:
+async def test_a_foreign_layer_of_a_manifest_is_not_authorized(stage: Stage) -> None:
     data = json.dumps({"layers": [{"digest": str(LAYER), "urls": ["https://elsewhere"]}, {"digest": str(CONFIG)}]})
     request = Request(TEAM, Kind.MANIFEST, Digest.of(data.encode()), authorization=ALICE)
     stage.upstream.has["team/app"] = {request.digest}
@@ -170,7 +170,7 @@ async def test_a_blob_of_a_protected_registry_is_not_read_here(stage: Stage) -> 
     assert (await stage.authorization.listing(wanted(LAYER, ALICE), content)).body is body
 
 
-async def test_a_yes_counts_for_minutes(stage: Stage) -> None:
+async def test_an_authorization_is_cached_for_minutes(stage: Stage) -> None:
     assert await stage.admitted(manifest_of(ALICE))
     stage.upstream.admits["team/app"] = set()
     stage.now += YES_S - 1
@@ -179,7 +179,7 @@ async def test_a_yes_counts_for_minutes(stage: Stage) -> None:
     assert not await stage.admitted(manifest_of(ALICE))
 
 
-async def test_a_yes_does_not_outlive_the_token_it_was_given_to(stage: Stage) -> None:
+async def test_an_authorization_expires_with_its_token(stage: Stage) -> None:
     token = jwt({"exp": stage.now + 10})
     stage.upstream.admits["team/app"] = {token}
     assert await stage.admitted(manifest_of(token))
@@ -193,18 +193,18 @@ async def test_a_public_repository_needs_no_credentials_and_no_challenge(stage: 
     assert await stage.admitted(manifest_of(None))
     await served(stage, manifest_of(None))
     assert await stage.admitted(wanted(LAYER, None))
-    assert await stage.admitted(wanted(LAYER, MALLORY)), "whoever asks"
+    assert await stage.admitted(wanted(LAYER, MALLORY)), "for every client"
     assert stage.upstream.asked == {None: 1, NOBODY: 1}
 
 
-async def test_a_registry_that_needs_no_token_from_anybody_is_public(stage: Stage) -> None:
+async def test_a_registry_that_requires_no_token_is_public(stage: Stage) -> None:
     stage.upstream.admits["team/app"] = {None}
     assert await stage.admitted(manifest_of(None))
     assert await stage.admitted(manifest_of(MALLORY))
     assert stage.upstream.tokens == 0
 
 
-async def test_whether_a_private_repository_is_public_is_not_asked_at_each_request(stage: Stage) -> None:
+async def test_a_private_repository_is_not_tested_anonymously_on_every_request(stage: Stage) -> None:
     for _ in range(5):
         assert not await stage.admitted(manifest_of(None))
     assert stage.upstream.tokens == 1
@@ -213,7 +213,7 @@ async def test_whether_a_private_repository_is_public_is_not_asked_at_each_reque
     assert stage.upstream.tokens == 2
 
 
-async def test_while_the_registry_is_away_those_who_were_let_in_go_on_and_strangers_do_not(stage: Stage) -> None:
+async def test_in_an_outage_only_clients_with_a_cached_authorization_are_served(stage: Stage) -> None:
     await stage.authorization.check(manifest_of(ALICE))
     await served(stage, manifest_of(ALICE))
     stage.upstream.failure = UnavailableError("down")
@@ -224,14 +224,14 @@ async def test_while_the_registry_is_away_those_who_were_let_in_go_on_and_strang
     assert await stage.admitted(wanted(LAYER, MALLORY))
 
 
-async def test_what_is_remembered_is_bounded(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_caches_are_bounded(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stage.authorization._attested, "_elements_max", 3)
     for number in range(5):
         stage.authorization.attested(TEAM, Kind.BLOB, Digest.of(str(number).encode()))
     assert len(stage.authorization._attested._ends) == 3
 
 
-async def test_no_header_is_kept(stage: Stage) -> None:
+async def test_no_authorization_header_is_stored(stage: Stage) -> None:
     await stage.authorization.check(manifest_of(ALICE))
     remembered = [vars(each) for each in vars(stage.authorization).values() if hasattr(each, "_ends")]
     assert len(remembered) == 4

@@ -1,4 +1,4 @@
-"""Who takes a whole image from one place gets its manifest only where all of its blobs can be had."""
+"""A client that pulls a whole image from one host gets the manifest only if all of its blobs are available."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def manifest(media_type: str = OCI_MANIFEST, **more: object) -> bytes:
 
 @dataclass
 class Scene:
-    """Gives one manifest under every reference, and knows some blobs."""
+    """Serves one manifest under every reference, and has some blobs."""
 
     data: bytes
     blobs: set[Digest] = field(default_factory=lambda: {CONFIG, *LAYERS})
@@ -63,7 +63,7 @@ class Scene:
 WANTED = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"), all_or_nothing=True, authorization="Bearer x")
 
 
-async def test_a_manifest_comes_when_all_of_its_blobs_can_be_had() -> None:
+async def test_a_manifest_is_served_if_all_of_its_blobs_are_available() -> None:
     scene = Scene(manifest())
     content = await AllOrNothing(scene).open(WANTED)
     assert await read_all(content.body, 10_000) == scene.data
@@ -74,14 +74,14 @@ async def test_a_manifest_comes_when_all_of_its_blobs_can_be_had() -> None:
 
 @pytest.mark.parametrize("missing", [CONFIG, LAYERS[-1]])
 @pytest.mark.parametrize("failure", [NotFoundError("not here"), UnavailableError("away"), RefusedError(401)])
-async def test_a_manifest_is_not_there_when_one_of_its_blobs_is_not(missing: Digest, failure: SourceError) -> None:
+async def test_a_manifest_is_not_found_if_one_of_its_blobs_is_missing(missing: Digest, failure: SourceError) -> None:
     scene = Scene(manifest(), failure=failure)
     scene.blobs.discard(missing)
     with pytest.raises(NotFoundError, match="not all of its blobs"):
         await AllOrNothing(scene).open(WANTED)
 
 
-async def test_others_get_it_in_any_case_for_they_go_elsewhere_for_the_rest() -> None:
+async def test_a_client_that_can_fall_back_for_each_blob_always_gets_the_manifest() -> None:
     scene = Scene(manifest(), blobs=set())
     content = await AllOrNothing(scene).open(replace(WANTED, all_or_nothing=False))
     assert await read_all(content.body, 10_000) == scene.data
@@ -89,13 +89,13 @@ async def test_others_get_it_in_any_case_for_they_go_elsewhere_for_the_rest() ->
 
 
 @pytest.mark.parametrize("media_type", [OCI_INDEX, DOCKER_LIST])
-async def test_an_index_passes_for_it_names_manifests_and_no_blobs(media_type: str) -> None:
+async def test_an_index_is_served_because_it_lists_no_blobs(media_type: str) -> None:
     scene = Scene(manifest(media_type, manifests=[{"digest": str(CONFIG)}]), blobs=set())
     await AllOrNothing(scene).open(WANTED)
     assert scene.asked == []
 
 
-async def test_layers_that_lie_elsewhere_are_nobody_s_business_here() -> None:
+async def test_foreign_layers_need_not_be_available() -> None:
     layers = [{"digest": str(LAYERS[0]), "urls": ["https://elsewhere.example"]}]
     scene = Scene(manifest(layers=layers), blobs={CONFIG})
     await AllOrNothing(scene).open(WANTED)
@@ -105,7 +105,7 @@ async def test_layers_that_lie_elsewhere_are_nobody_s_business_here() -> None:
 @pytest.mark.parametrize(
     ("path", "status"), [("lib/app/manifests/v1?ns=registry.test", 200), ("registry.test/lib/app/manifests/v1", 404)]
 )
-async def test_who_names_the_registry_in_the_path_is_one_who_cannot_go_elsewhere(path: str, status: int) -> None:
+async def test_a_client_that_names_the_registry_in_the_path_cannot_fall_back(path: str, status: int) -> None:
     app = create_registry(AllOrNothing(Scene(manifest(), blobs=set())), Metrics().face("client"))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         async with session.get(f"/v2/{path}") as response:
@@ -115,7 +115,7 @@ async def test_who_names_the_registry_in_the_path_is_one_who_cannot_go_elsewhere
 
 @dataclass
 class Registries:
-    """Say who may have an index."""
+    """Registries that authorize or refuse an index."""
 
     failure: SourceError | None = None
     silent: bool = False
@@ -132,7 +132,7 @@ class Registries:
 
 
 class Index(Scene):
-    """An index of images, whose manifests are here, or not."""
+    """An index whose manifests may be missing."""
 
     def __init__(self, *, complete: bool) -> None:
         super().__init__(manifest(), blobs={CONFIG, *LAYERS} if complete else {CONFIG})
@@ -151,7 +151,7 @@ class Index(Scene):
     [Registries(), Registries(UnavailableError("away")), Registries(silent=True)],
     ids=["admits", "away", "silent"],
 )
-async def test_an_index_is_given_when_the_registry_would_give_it_or_nobody_would(
+async def test_an_index_is_served_if_the_registry_would_serve_it_or_is_down(
     registries: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(complete_images, "ATTESTED_S_MAX", 0.01)
@@ -162,7 +162,7 @@ async def test_an_index_is_given_when_the_registry_would_give_it_or_nobody_would
 
 
 @pytest.mark.parametrize("refusal", [RefusedError(401), RefusedError(404)])
-async def test_an_index_that_the_registry_refuses_is_given_when_all_that_it_lists_is_here(
+async def test_an_index_that_the_registry_refuses_is_served_if_all_of_its_objects_are_available(
     refusal: RefusedError,
 ) -> None:
     await AllOrNothing(Index(complete=True), Registries(refusal)).open(WANTED)

@@ -1,4 +1,4 @@
-"""Lists while the registry is away: what is known, for those who are let in; never an empty list instead of none."""
+"""In an outage, authorized clients get the lists that the node knows, and never an empty list instead of an error."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SBOM = {"mediaType": OCI_MANIFEST, "config": {"mediaType": "a/sbom"}}
 
 @dataclass
 class Registry:
-    """A registry that answers a listing with `failure`, or `page`; whoever it knows it lets in."""
+    """A registry that answers a listing with `failure` or `page`, and authorizes the clients that it knows."""
 
     failure: SourceError | None = field(default_factory=lambda: UnavailableError("down"))
     page: Listing = Listing("application/json", b"all")
@@ -59,7 +59,7 @@ class Registry:
 
 @dataclass
 class Node:
-    """What a node knows: tags of the cluster, and manifests of its store with the repositories that they belong to."""
+    """The cluster's tags, and the manifests in the node's store with their repositories."""
 
     names: tuple[str, ...] = ("v2", "v10", "v1")
     manifests: dict[Digest, bytes] = field(default_factory=dict)
@@ -87,7 +87,7 @@ def lists(
     registry: Registry | None = None,
     policy: Policy = Policy(),  # noqa: B008 - it is frozen
 ) -> tuple[KnownLists, Authorization]:
-    """The lists of a node, and who is let in."""
+    """A node's lists and its authorizations."""
     registry, node = registry or Registry(), node or Node()
     authorization = Authorization(registry, lambda: policy, clock=lambda: 0.0, key=b"k")
     known = KnownLists(registry, authorization, node, node, lambda: policy, clock=lambda: 0.0)
@@ -99,7 +99,7 @@ async def listed(known: KnownLists, **query: str) -> tuple[Listing, list[str]]:
     return listing, json.loads(listing.body)["tags"]
 
 
-async def test_what_the_registry_answers_is_passed_on_as_it_is() -> None:
+async def test_the_registrys_list_is_relayed_unchanged() -> None:
     registry = Registry(failure=None)
     known, _ = lists(registry=registry)
     assert await known.list(TAGS) is registry.page
@@ -108,7 +108,7 @@ async def test_what_the_registry_answers_is_passed_on_as_it_is() -> None:
         await known.list(TAGS)
 
 
-async def test_a_list_that_came_but_not_whole_is_an_error_and_not_what_is_known() -> None:
+async def test_an_incomplete_list_is_an_error_and_not_replaced_by_the_known_one() -> None:
     known, _ = lists(registry=Registry(UnusableError("more than can be passed on")))
     with pytest.raises(UnusableError):
         await known.list(TAGS)
@@ -123,7 +123,7 @@ async def test_without_the_registry_the_tags_that_the_cluster_knows_are_listed_i
     assert (listing.warning, listing.next_query) == (offline_listings.WARNING, ())
 
 
-async def test_a_registry_that_is_silent_is_not_waited_for_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_wait_for_a_silent_registry_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(offline_listings, "ASKED_S_MAX", 0.05)
     known, _ = lists(registry=Registry(silent=True))
     assert (await listed(known))[1] == ["v1", "v10", "v2"]
@@ -163,7 +163,7 @@ async def test_tags_that_are_not_mirrored_are_not_listed() -> None:
     assert (await listed(known))[1] == ["v2"]
 
 
-async def test_where_nothing_is_known_there_is_no_answer_rather_than_an_empty_one() -> None:
+async def test_a_request_fails_if_nothing_is_known_instead_of_getting_an_empty_list() -> None:
     known, _ = lists(Node(names=()))
     for request in (TAGS, REFERRERS):
         with pytest.raises(UnavailableError, match="down"):
@@ -201,7 +201,7 @@ async def test_known_referrers_are_filtered_by_their_kind(kind: str, number: int
     assert len(json.loads(listing.body)["manifests"]) == number
 
 
-async def test_lists_of_a_protected_registry_are_for_those_who_were_let_in() -> None:
+async def test_only_authorized_clients_get_the_lists_of_a_protected_registry() -> None:
     known, authorization = lists(policy=Policy({"registry.test": RegistryPolicy(authorize=Authorize.UPSTREAM)}))
     good, bad = (replace(TAGS, authorization=each) for each in ("Bearer good", "Bearer bad"))
     with pytest.raises(UnavailableError):
@@ -213,13 +213,13 @@ async def test_lists_of_a_protected_registry_are_for_those_who_were_let_in() -> 
             await known.list(request)
 
 
-async def test_a_protected_registry_may_be_open_while_it_is_away() -> None:
+async def test_unreachable_open_serves_the_lists_of_a_protected_registry_in_an_outage() -> None:
     rules = RegistryPolicy(authorize=Authorize.UPSTREAM, unreachable=Unreachable.OPEN)
     known, _ = lists(policy=Policy({"registry.test": rules}))
     assert (await listed(known))[1] == ["v1", "v10", "v2"]
 
 
-async def test_the_client_is_warned_and_led_to_the_next_page() -> None:
+async def test_a_known_list_has_a_warning_and_a_link_to_the_next_page() -> None:
     app = create_registry(FirstOf([]), Metrics().face("client"), lists=lists()[0])
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}/v2/lib/app/tags/list?n=1&ns=registry.test") as response:

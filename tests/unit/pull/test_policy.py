@@ -1,4 +1,4 @@
-"""What is mirrored and how is decided by name and pattern, as the operator wrote it down."""
+"""The operator's names and patterns decide what is mirrored, and how."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def test_without_rules_everything_is_mirrored_fresh_and_open() -> None:
     assert not policy.protects
 
 
-def test_the_kill_switch_ends_everything() -> None:
+def test_the_kill_switch_stops_all_mirroring() -> None:
     assert not Policy(mirroring=False).mirrors(Repository("docker.io", "library/nginx"), DIGEST)
 
 
-def test_a_name_goes_before_patterns_in_their_order_and_these_before_the_star() -> None:
+def test_an_exact_name_takes_precedence_over_patterns_and_patterns_over_the_star() -> None:
     rules = {name: RegistryPolicy(tag_ttl_s=ttl) for ttl, name in enumerate(["*", "*.corp", "a.*", "a.corp"])}
     policy = Policy(rules)
     assert [policy.of(name).tag_ttl_s for name in ("a.corp", "b.corp", "a.com", "docker.io")] == [3, 1, 2, 0]
@@ -55,13 +55,13 @@ def test_patterns_choose_repositories_and_tags(
     assert policy.mirrors(name, reference) is mirrored
 
 
-def test_a_registry_that_is_not_mirrored_is_not_whatever_is_included() -> None:
+def test_include_does_not_override_mirror_false() -> None:
     policy = Policy({"*": RegistryPolicy(mirror=False), "docker.io": RegistryPolicy()})
     assert policy.mirrors(Repository("docker.io", "library/nginx"), DIGEST)
     assert not policy.mirrors(Repository("ghcr.io", "library/nginx"), DIGEST)
 
 
-def test_the_brackets_of_an_ipv6_address_stand_for_themselves() -> None:
+def test_the_brackets_of_an_ipv6_address_are_no_pattern() -> None:
     policy = Policy({"[fd00::*": RegistryPolicy(mirror=False)})
     assert not policy.of("[fd00::7]:5000").mirror
     assert policy.of("d").mirror
@@ -94,22 +94,22 @@ def test_a_rule_without_a_port_covers_all_ports_unless_another_names_the_port() 
     assert not policy.is_protected("registry.corp:6000")
 
 
-def test_what_others_protect_is_protected_although_the_own_rules_open_it() -> None:
+def test_a_registry_that_another_node_protects_is_protected_despite_the_local_rule() -> None:
     rules = {"registry.corp": RegistryPolicy(unreachable=Unreachable.OPEN)}
     policy = Policy(rules, others=Protection.of([("*.corp", True)]))
     assert policy.is_protected("registry.corp")
-    assert not policy.opens_unasked("registry.corp"), "that was said of another rule"
+    assert not policy.opens_unasked("registry.corp"), "the key belongs to another rule"
     assert not policy.own
 
 
-def test_the_first_rule_for_a_tag_counts() -> None:
+def test_the_first_matching_tag_rule_applies() -> None:
     policy = RegistryPolicy(tags=Tags.NEVER, tag_rules=(("*:latest", Tags.UPSTREAM), ("team/*", Tags.CLUSTER)))
     assert policy.tag_rule("team/app", Tag("latest")) is Tags.UPSTREAM
     assert policy.tag_rule("team/app", Tag("v1")) is Tags.CLUSTER
     assert policy.tag_rule("lib/app", Tag("v1")) is Tags.NEVER
 
 
-def test_one_protected_registry_makes_it_matter_whose_an_object_is() -> None:
+def test_one_protected_registry_turns_on_provenance_checks() -> None:
     policy = Policy({"registry.corp": RegistryPolicy(authorize=Authorize.UPSTREAM)})
     assert policy.protects
     assert policy.is_protected("registry.corp")

@@ -1,4 +1,4 @@
-"""People see what counts for each registry, and what lets everybody in there."""
+"""The overview shows each registry's effective rules, and names the credentials that all clients share."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mirror.pull.policy_overview import rules_in_force
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, Registries
 
 
-def test_the_rules_in_force_are_told_for_each_registry() -> None:
+def test_the_effective_rules_are_listed_for_each_registry() -> None:
     own = {"registry.corp": RegistryPolicy(authorize=Authorize.UPSTREAM), "open.corp": RegistryPolicy()}
     policy = Policy(own, others=Protection.of([("open.corp", True), ("quay.io", True)]))
     rules = {each["registry"]: each for each in rules_in_force(policy, {"docker.io": ["X-Api-Key"]})}
@@ -24,7 +24,7 @@ def test_the_rules_in_force_are_told_for_each_registry() -> None:
     assert rules["docker.io"]["credentials"] == ["X-Api-Key"]
 
 
-def test_what_an_operator_configured_to_be_let_in_is_named_and_not_told() -> None:
+def test_configured_credentials_are_named_without_their_values() -> None:
     keyed = Endpoint("https://cache.corp", headers=(("X-Api-Key", "secret"), ("Authorization", "Basic secret")))
     certified = Endpoint("https://registry.corp", client_certificates=((Path("/etc/me.pem"), None),))
     registries = Registries({"registry.corp": (certified,)}, {FOR_ALL: ExistingHosts((keyed,))})

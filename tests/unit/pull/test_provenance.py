@@ -1,4 +1,4 @@
-"""An object is given in the names under which it is known, whatever a registry of another name says."""
+"""A stored object is served only under the names that it came from, whatever another registry authorizes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PROTECTING = Policy({"registry.corp": PROTECTED})
 
 
 class Labelled(OciLayout):
-    """Notes whose an object is as a containerd does: perhaps because an image listed it, not because it came so."""
+    """Records origins as containerd does: also for an object that an image only listed."""
 
     @property
     def keeps(self) -> bool:
@@ -40,7 +40,7 @@ def store(tmp_path: Path) -> OciLayout:
 
 
 async def came(store: OciLayout, *repositories: Repository) -> None:
-    """The object came into the store in these names."""
+    """Store the object with these origins."""
     for repository in repositories:
         ingest = await store.ingest(Request(repository, Kind.BLOB, DIGEST), len(DATA))
         assert ingest is not None
@@ -64,7 +64,7 @@ async def given(store: OciLayout, repository: Repository, policy: Policy = PROTE
     return await read_all(content.body, 100) == DATA
 
 
-async def test_what_came_from_a_protected_repository_is_given_in_its_name_alone(store: OciLayout) -> None:
+async def test_an_object_of_a_protected_repository_is_served_only_under_that_name(store: OciLayout) -> None:
     await came(store, PRIVATE)
     assert await given(store, PRIVATE)
     for other in (NEIGHBOUR, PUBLIC, EVIL):
@@ -74,9 +74,9 @@ async def test_what_came_from_a_protected_repository_is_given_in_its_name_alone(
 PORTED = Repository("registry.corp:5000", "team/app")
 
 
-async def test_what_came_from_a_protected_port_is_given_in_its_name_alone(tmp_path: Path) -> None:
+async def test_an_object_of_a_protected_port_is_served_only_under_that_name(tmp_path: Path) -> None:
     require_attributes(tmp_path)
-    store = Labelled(tmp_path, 10**6)  # as containerd it notes the host alone
+    store = Labelled(tmp_path, 10**6)  # containerd records only the host
     await came(store, PRIVATE)
     policy = Policy({"registry.corp:5000": PROTECTED})
     assert await given(store, PORTED, policy)
@@ -85,7 +85,7 @@ async def test_what_came_from_a_protected_port_is_given_in_its_name_alone(tmp_pa
 
 
 @pytest.mark.parametrize("more", ["registry.corp:6000", "registry.corp"])
-async def test_of_two_protected_registries_on_a_host_nobody_knows_which_it_was(tmp_path: Path, more: str) -> None:
+async def test_an_origin_is_ambiguous_if_two_protected_registries_share_its_host(tmp_path: Path, more: str) -> None:
     require_attributes(tmp_path)
     store = Labelled(tmp_path, 10**6)
     await came(store, PRIVATE)
@@ -101,14 +101,14 @@ async def test_what_came_from_an_open_registry_is_given_in_every_open_name(store
     assert not await given(store, PRIVATE)
 
 
-async def test_what_came_in_both_names_is_given_in_both(store: OciLayout) -> None:
+async def test_an_object_that_came_under_two_names_is_served_under_both(store: OciLayout) -> None:
     await came(store, PRIVATE, PUBLIC)
     assert await given(store, PRIVATE)
     assert await given(store, PUBLIC)
     assert not await given(store, NEIGHBOUR)
 
 
-async def test_what_an_image_of_another_registry_lists_is_not_its_own_where_a_protected_one_may_have_it(
+async def test_listing_a_protected_object_in_another_registrys_image_does_not_expose_it(
     store: OciLayout,
 ) -> None:
     await came(store, PRIVATE, EVIL)
@@ -118,7 +118,7 @@ async def test_what_an_image_of_another_registry_lists_is_not_its_own_where_a_pr
         assert not await given(labelled, other)
     both = Policy({"registry.corp": PROTECTED, "evil.example": PROTECTED})
     assert not await given(labelled, EVIL, both)
-    assert not await given(labelled, PRIVATE, both), "which of the two only listed it is not known"
+    assert not await given(labelled, PRIVATE, both), "either registry may only have listed it"
     port = Policy({"registry.corp:5000": PROTECTED})
     for other in (EVIL, PRIVATE):
         assert not await given(labelled, other, port)
@@ -130,10 +130,10 @@ async def test_repositories_of_one_registry_share_what_both_list(store: OciLayou
     assert await given(labelled, PRIVATE)
     assert await given(labelled, NEIGHBOUR)
     await came(store, PUBLIC)
-    assert await given(Labelled(store._files.path, 10**6), PRIVATE), "an open registry has no secrets to lose"
+    assert await given(Labelled(store._files.path, 10**6), PRIVATE), "an open registry has no secrets"
 
 
-async def test_what_refers_to_an_object_is_told_in_the_names_in_which_it_is_given(tmp_path: Path) -> None:
+async def test_referrers_are_listed_only_under_the_names_that_may_serve_them(tmp_path: Path) -> None:
     require_attributes(tmp_path)
     store = OciLayout(tmp_path, 10**6)
     data = json.dumps({"mediaType": OCI_MANIFEST, "subject": {"digest": str(DIGEST)}}).encode()
@@ -152,7 +152,7 @@ async def test_what_refers_to_an_object_is_told_in_the_names_in_which_it_is_give
     assert await told(Policy()) == {PRIVATE, EVIL}
 
 
-async def test_what_is_nobodys_is_given_to_nobody_as_soon_as_anything_is_protected(store: OciLayout) -> None:
+async def test_an_object_without_origins_is_not_served_once_any_registry_is_protected(store: OciLayout) -> None:
     directory = store._files.path
     (directory / "blobs/sha256" / DIGEST.hex).write_bytes(DATA)
     store = OciLayout(directory, 10**6)
@@ -160,19 +160,19 @@ async def test_what_is_nobodys_is_given_to_nobody_as_soon_as_anything_is_protect
     assert await given(store, PUBLIC, Policy())
 
 
-async def test_where_nothing_is_protected_everything_is_given_in_every_name(store: OciLayout) -> None:
+async def test_without_protected_registries_every_object_is_served_under_every_name(store: OciLayout) -> None:
     await came(store, PRIVATE)
     assert await given(store, EVIL, Policy())
 
 
-async def test_whose_an_object_is_outlives_a_restart(store: OciLayout) -> None:
+async def test_origins_survive_a_restart(store: OciLayout) -> None:
     await came(store, PRIVATE)
     again = OciLayout(store._files.path, 10**6)
     assert await given(again, PRIVATE)
     assert not await given(again, EVIL)
 
 
-async def test_a_policy_that_changes_counts_from_the_next_request_on(store: OciLayout) -> None:
+async def test_a_changed_policy_applies_from_the_next_request(store: OciLayout) -> None:
     await came(store, PRIVATE)
     policy = Policy()
     provenance = Provenance(store, lambda: policy)
@@ -183,7 +183,7 @@ async def test_a_policy_that_changes_counts_from_the_next_request_on(store: OciL
         await provenance.resolve(request)
 
 
-async def test_a_node_that_has_not_heard_of_a_rule_keeps_to_it_for_a_member_that_has(store: OciLayout) -> None:
+async def test_a_node_applies_the_requesting_members_rule_even_if_it_does_not_know_it(store: OciLayout) -> None:
     await came(store, PRIVATE)
     late = Provenance(store, Policy)
     asked = Request(EVIL, Kind.BLOB, DIGEST, protection=str(PROTECTING.protection))

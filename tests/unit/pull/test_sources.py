@@ -1,4 +1,4 @@
-"""The order of sources, and a pull that outlives them."""
+"""The order of sources, and how a pull survives their failures."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ REPOSITORY = Repository("registry.test", "lib/app")
 DATA = random.Random(7).randbytes(1000)
 DIGEST = Digest.of(DATA)
 LARGE = random.Random(8).randbytes(10_000_000)
-"""Too large to be verified before its first byte goes out."""
+"""Too large to be verified before its first byte is sent."""
 BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
 
 
@@ -51,7 +51,7 @@ def source(origin: str, objects: dict[Digest, bytes] | None = None, **how) -> Fa
 
 
 class Holding(Listed):
-    """An index that knows what the peers have, and those that fail as well."""
+    """An index of the peers' objects, including those of failing peers."""
 
     def __init__(self, peers: FakeRegistry) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class Node:
     quarantine: Quarantine
     transfers: Transfers
     says: set[str] = field(default_factory=set)
-    """What relays answer that are asked who gave an object."""
+    """The origins that relays report for an object."""
     asked: list[tuple[str, Digest, set[str]]] = field(default_factory=list)
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
@@ -110,14 +110,14 @@ async def node_with(store: Store, directory: Path) -> AsyncGenerator[Node]:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncGenerator[Node]:
-    """With a store that keeps what passes through."""
+    """A node whose store keeps the objects that pass through."""
     async with node_with(OciLayout(tmp_path, 10**8), tmp_path) as node:
         yield node
 
 
 @pytest.fixture
 async def relaying(tmp_path: Path) -> AsyncGenerator[Node]:
-    """With a runtime that keeps its own."""
+    """A node whose runtime stores the objects."""
     async with node_with(FakeStore(), tmp_path) as node:
         yield node
 
@@ -133,7 +133,7 @@ async def test_a_peer_is_asked_before_upstream(node: Node) -> None:
     assert node.upstream.asked == []
 
 
-async def test_what_passed_through_whole_is_given_by_the_store_next_time(node: Node) -> None:
+async def test_an_object_that_passed_through_whole_comes_from_the_store_next_time(node: Node) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert (await read(await node.pull.open(BLOB))) == DATA
     content = await node.pull.open(BLOB)
@@ -141,14 +141,14 @@ async def test_what_passed_through_whole_is_given_by_the_store_next_time(node: N
     assert len(node.upstream.asked) == 1
 
 
-async def test_what_passed_through_in_part_is_not_kept(node: Node) -> None:
+async def test_a_partial_object_is_not_stored(node: Node) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert await read(await node.pull.open(BLOB.in_part(ByteRange(10, 19)))) == DATA[10:20]
     assert (await node.pull.open(BLOB)).origin == "upstream"
 
 
 @pytest.mark.parametrize("failure", [NotFoundError("stale"), UnavailableError("down")])
-async def test_peers_that_fail_are_made_good_by_upstream(node: Node, failure: SourceError) -> None:
+async def test_the_registry_replaces_peers_that_fail(node: Node, failure: SourceError) -> None:
     node.peers.failure = failure
     node.upstream.objects[DIGEST] = DATA
     assert (await node.pull.open(BLOB)).origin == "upstream"
@@ -166,7 +166,7 @@ async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_
     assert await read(await node.pull.open(replace(BLOB, reference=Digest.of(b"{}")))) == b"{}"
 
 
-async def test_when_a_source_did_not_answer_the_object_is_not_called_unknown(node: Node) -> None:
+async def test_an_object_is_not_reported_missing_if_a_source_did_not_answer(node: Node) -> None:
     node.peers.failure = UnavailableError("down")
     with pytest.raises(UnavailableError):
         await node.pull.open(BLOB)
@@ -175,7 +175,7 @@ async def test_when_a_source_did_not_answer_the_object_is_not_called_unknown(nod
         await node.pull.open(BLOB)
 
 
-async def test_a_no_of_the_registry_is_passed_on(node: Node) -> None:
+async def test_the_registrys_refusal_is_relayed(node: Node) -> None:
     node.upstream.failure = RefusedError(401, (("WWW-Authenticate", "Basic"),))
     with pytest.raises(RefusedError):
         await node.pull.open(BLOB)
@@ -183,7 +183,7 @@ async def test_a_no_of_the_registry_is_passed_on(node: Node) -> None:
         await node.pull.resolve(BLOB)
 
 
-async def test_an_object_that_breaks_off_goes_on_from_another_source_in_the_same_answer(node: Node) -> None:
+async def test_a_broken_download_continues_from_another_source_in_the_same_response(node: Node) -> None:
     node.peers.objects[DIGEST] = node.upstream.objects[DIGEST] = DATA
     node.peers.breaks_after = 300
     content = await node.pull.open(BLOB)
@@ -191,7 +191,7 @@ async def test_an_object_that_breaks_off_goes_on_from_another_source_in_the_same
     assert node.peers.asked == ["GET all", "GET bytes=300-", "GET bytes=600-", "GET bytes=900-"]
 
 
-async def test_an_object_that_breaks_off_goes_on_upstream_when_the_peers_are_gone(relaying: Node) -> None:
+async def test_a_broken_download_continues_from_the_registry_if_no_peer_is_left(relaying: Node) -> None:
     relaying.peers.objects[DIGEST] = relaying.upstream.objects[DIGEST] = DATA
     relaying.peers.breaks_after = 300
     content = await relaying.pull.open(BLOB)
@@ -202,7 +202,7 @@ async def test_an_object_that_breaks_off_goes_on_upstream_when_the_peers_are_gon
 
 
 @pytest.mark.parametrize("held_s", [60.0, 0.0])
-async def test_a_file_of_the_store_that_breaks_off_goes_on_from_a_peer_and_is_held_against_the_store_for_a_while(
+async def test_an_unreadable_file_continues_from_a_peer_and_the_store_is_skipped_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, held_s: float
 ) -> None:
     monkeypatch.setattr(pull_module, "UNREADABLE_S", held_s)
@@ -215,9 +215,7 @@ async def test_a_file_of_the_store_that_breaks_off_goes_on_from_a_peer_and_is_he
         assert (await pull.open(BLOB)).origin == ("peer" if held_s else "store")
 
 
-async def test_a_file_of_a_layout_that_loses_its_end_while_it_is_read_costs_no_answer(
-    node: Node, tmp_path: Path
-) -> None:
+async def test_a_layout_file_that_is_truncated_while_it_is_read_fails_no_response(node: Node, tmp_path: Path) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert await read(await node.pull.open(BLOB)) == DATA
     pull = node.pull
@@ -229,9 +227,9 @@ async def test_a_file_of_a_layout_that_loses_its_end_while_it_is_read_costs_no_a
     assert (rest.origin, await read(rest)) == ("upstream", DATA[300:])
 
 
-async def test_a_transfer_that_breaks_off_goes_on_from_a_peer(relaying: Node) -> None:
+async def test_a_broken_transfer_continues_from_a_peer(relaying: Node) -> None:
     class Slow(FakeRegistry):
-        """A registry from which a peer has the object as well by the time that it breaks off."""
+        """A registry that breaks off after a peer has got the object too."""
 
         async def open(self, request: Request) -> Content:
             relaying.peers.objects[DIGEST] = DATA
@@ -253,7 +251,7 @@ async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Node) -> 
     assert len(relaying.peers.asked) == 1 + RESUMES_MAX
 
 
-async def test_what_a_reader_leaves_half_way_is_kept_whole_by_a_store_that_keeps_things(node: Node) -> None:
+async def test_a_layout_stores_the_whole_object_although_its_reader_left_early(node: Node) -> None:
     node.peers.objects[DIGEST] = DATA
     content = await node.pull.open(BLOB)
     await content.body.aclose()
@@ -262,7 +260,7 @@ async def test_what_a_reader_leaves_half_way_is_kept_whole_by_a_store_that_keeps
             await asyncio.sleep(0.01)
 
 
-async def test_wrong_bytes_are_never_kept_nor_given_whole_where_they_are_hashed(node: Node) -> None:
+async def test_wrong_bytes_that_are_hashed_are_never_stored_or_served_whole(node: Node) -> None:
     wrong = LARGE[:-1] + b"x"
     node.peers.objects[Digest.of(LARGE)] = wrong
     content = await node.pull.open(BLOB.by_digest(Digest.of(LARGE)))
@@ -272,14 +270,14 @@ async def test_wrong_bytes_are_never_kept_nor_given_whole_where_they_are_hashed(
         await node.store.open(BLOB.by_digest(Digest.of(LARGE)))
 
 
-async def test_what_a_peer_has_whole_is_relayed_and_not_shared(relaying: Node) -> None:
+async def test_an_object_that_a_peer_has_whole_is_relayed_without_a_transfer(relaying: Node) -> None:
     relaying.peers.objects[DIGEST] = DATA
     for _ in range(2):
         assert await read(await relaying.pull.open(BLOB)) == DATA
     assert relaying.peers.asked == ["GET all"] * 2
 
 
-async def test_what_is_verified_before_its_first_byte_is_fetched_from_a_peer_once_for_all_who_want_it(
+async def test_a_small_object_is_fetched_from_a_peer_once_for_all_clients(
     relaying: Node,
 ) -> None:
     data = LARGE[:1_000_000]
@@ -290,7 +288,7 @@ async def test_what_is_verified_before_its_first_byte_is_fetched_from_a_peer_onc
     assert relaying.peers.asked == ["GET all"]
 
 
-async def test_what_comes_from_upstream_is_asked_for_once_by_many(relaying: Node) -> None:
+async def test_many_clients_cost_the_registry_one_request(relaying: Node) -> None:
     relaying.upstream.objects[DIGEST] = DATA
     contents = await asyncio.gather(*(relaying.pull.open(BLOB) for _ in range(20)))
     assert await asyncio.gather(*map(read, contents)) == [DATA] * 20
@@ -311,7 +309,7 @@ async def test_a_small_object_is_shared_without_a_file(tmp_path: Path) -> None:
 
 
 async def deliver_wrong(node: Node) -> tuple[Request, Digest]:
-    """A peer gives wrong bytes of a large object, and leaves the index; the registry has the right ones."""
+    """A peer sends wrong bytes of a large object, and leaves the index. The registry has the right ones."""
     digest = Digest.of(LARGE)
     node.peers.objects[digest] = b"x" + LARGE[1:]
     node.upstream.objects[digest] = LARGE
@@ -320,7 +318,7 @@ async def deliver_wrong(node: Node) -> tuple[Request, Digest]:
     return BLOB.by_digest(digest), digest
 
 
-async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_blames_nobody(
+async def test_a_retry_after_an_uncommitted_delivery_is_hashed_and_blames_no_peer(
     relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
@@ -335,7 +333,7 @@ async def test_a_retry_after_a_delivery_that_was_not_committed_is_hashed_and_bla
     assert relaying.quarantine.trusted(digest, [bad]) == [bad], "only a wrong hash excludes a holder"
 
 
-async def test_before_a_retry_the_relays_of_what_was_not_committed_are_asked_who_gave_it(
+async def test_before_a_retry_the_relays_of_an_uncommitted_blob_are_asked_for_its_origins(
     relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
@@ -366,7 +364,7 @@ async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
     assert relaying.quarantine.doubted(digest, from_start=True)
 
 
-async def test_a_client_that_keeps_images_elsewhere_makes_nobody_suspect(
+async def test_a_client_with_its_own_image_store_makes_no_peer_suspect(
     relaying: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
@@ -379,7 +377,7 @@ async def test_a_client_that_keeps_images_elsewhere_makes_nobody_suspect(
         assert relaying.quarantine.trusted(digest, [holder]) == [holder]
 
 
-async def test_with_verify_always_nobody_gets_the_end_of_wrong_bytes(relaying: Node) -> None:
+async def test_with_verify_always_no_client_gets_the_last_of_wrong_bytes(relaying: Node) -> None:
     digest = Digest.of(LARGE)
     relaying.peers.objects[digest] = b"x" + LARGE[1:]
     content = await relaying.verifying_pull.open(BLOB.by_digest(digest))
@@ -397,7 +395,7 @@ async def test_with_verify_always_nobody_gets_the_end_of_wrong_bytes(relaying: N
     assert relaying.quarantine.trusted(digest, [Holder(Target("peer", "1.1"), "", "")]) == []
 
 
-async def test_with_verify_always_nodes_come_together_as_ever_but_not_for_what_is_in_doubt(relaying: Node) -> None:
+async def test_with_verify_always_nodes_share_transfers_except_for_a_suspect_blob(relaying: Node) -> None:
     doubted = Digest.of(LARGE)
     relaying.upstream.objects = {DIGEST: DATA, doubted: LARGE}
     relaying.quarantine.blame(doubted, ["ann", "bob"])
@@ -407,7 +405,7 @@ async def test_with_verify_always_nodes_come_together_as_ever_but_not_for_what_i
         assert (What.LED in [step.what for step in request.trace.steps]) == leads
 
 
-async def test_with_verify_always_a_part_is_given_of_an_object_that_is_hashed_whole(relaying: Node) -> None:
+async def test_with_verify_always_a_range_is_served_from_an_object_that_is_hashed_whole(relaying: Node) -> None:
     relaying.upstream.objects[Digest.of(LARGE)] = LARGE
     request = BLOB.by_digest(Digest.of(LARGE)).in_part(ByteRange.starting_at(9_000_000))
     assert await read(await relaying.verifying_pull.open(request)) == LARGE[9_000_000:]

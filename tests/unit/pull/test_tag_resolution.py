@@ -1,4 +1,4 @@
-"""A tag is as fresh as the policy wants it, and the last known when the registry is away."""
+"""A tag is as fresh as the policy requires, and resolves to its last known image while the registry is down."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEEP = {"deleted": Deleted.KEEP}
 
 @dataclass
 class Upstream:
-    """A registry that says what `v1` means, at once or when it is let go on."""
+    """A registry that resolves `v1` as soon as `going_on` is set."""
 
     meaning: Digest = NEW
     failure: SourceError | None = None
@@ -54,7 +54,7 @@ class Upstream:
 
 @dataclass
 class Objects:
-    """Objects that are held by somebody."""
+    """The objects that some node holds."""
 
     held: set[Digest] = field(default_factory=lambda: {OLD, NEW, OTHER})
 
@@ -106,31 +106,31 @@ async def meaning(tags: Tags, request: Request = V1) -> Digest:
     return (await tags.resolve(request)).digest
 
 
-async def test_a_tag_is_the_registrys_to_explain_however_fresh_the_cluster_is(stage: Stage) -> None:
+async def test_the_registry_resolves_a_tag_however_fresh_the_clusters_answer_is(stage: Stage) -> None:
     stage.knows(Known(OLD, int(NOW)))
     assert await meaning(stage.tags()) == NEW
-    assert stage.heard.tags[Tag("v1")].verified == NEW, "all nodes are told"
-    assert stage.heard.remembered == [NEW], "and the store"
+    assert stage.heard.tags[Tag("v1")].verified == NEW, "the answer is published"
+    assert stage.heard.remembered == [NEW], "the store records it"
 
 
-async def test_a_refusal_of_the_registry_is_passed_on_whatever_is_known(stage: Stage) -> None:
+async def test_the_registrys_refusal_is_relayed_even_for_a_known_tag(stage: Stage) -> None:
     stage.knows(Known(OLD, int(NOW)))
     stage.upstream.failure = RefusedError(401)
     with pytest.raises(RefusedError):
         await meaning(stage.tags())
 
 
-async def test_without_the_registry_a_tag_means_what_was_last_known(stage: Stage) -> None:
+async def test_a_tag_resolves_to_its_last_known_image_while_the_registry_is_down(stage: Stage) -> None:
     stage.upstream.failure = UnavailableError("down")
     with pytest.raises(UnavailableError):
         await meaning(stage.tags())
     stage.knows(Known(stored=OLD))
     assert await meaning(stage.tags()) == OLD
     stage.knows(Known(NEW, 1, stored=OLD))
-    assert await meaning(stage.tags()) == NEW, "what a store has is less than what the registry once said"
+    assert await meaning(stage.tags()) == NEW, "the registry's answer outranks a stored image"
 
 
-async def test_what_others_tell_while_the_registry_is_waited_for_counts(stage: Stage) -> None:
+async def test_an_answer_that_another_node_gets_during_the_wait_is_used(stage: Stage) -> None:
     stage.upstream.failure = UnavailableError("down")
     stage.upstream.going_on.clear()
     asking = asyncio.create_task(meaning(stage.tags()))
@@ -169,13 +169,13 @@ def test_a_pull_does_not_join_a_request_that_hangs() -> None:
     run(scene())
 
 
-def test_the_time_in_which_the_agent_gets_no_cpu_does_not_count_against_the_registry() -> None:
+def test_time_without_cpu_does_not_count_towards_the_wait() -> None:
     async def scene() -> None:
         stage, loop = Stage(), asyncio.get_running_loop()
         stage.knows(Known(OLD, 1))
         stage.upstream.going_on.clear()
         resolving = asyncio.create_task(meaning(stage.tags()))
-        for _ in range(30):  # the request takes so many turns of the loop, and each comes a second late
+        for _ in range(30):  # the request takes this many loop iterations, and each is a second late
             loop.jump(1)
             await asyncio.sleep(0)
         stage.upstream.going_on.set()
@@ -212,7 +212,7 @@ def test_a_pull_of_an_unknown_tag_waits_as_long_as_the_request_takes() -> None:
     run(scene())
 
 
-async def test_with_cluster_nobody_asks_until_the_ttl_is_over(stage: Stage) -> None:
+async def test_with_cluster_the_registry_is_not_asked_until_the_ttl_is_over(stage: Stage) -> None:
     tags = stage.tags(tags=Rule.CLUSTER, tag_ttl_s=60)
     stage.knows(Known(OLD, int(NOW)))
     for after in (0, 30, 59):
@@ -223,29 +223,29 @@ async def test_with_cluster_nobody_asks_until_the_ttl_is_over(stage: Stage) -> N
     assert await meaning(tags) == NEW
 
 
-async def test_what_the_registry_said_to_another_node_is_verified_as_of_then(stage: Stage) -> None:
+async def test_a_shared_answer_is_dated_when_the_registry_sent_it(stage: Stage) -> None:
     tags = stage.tags(tags=Rule.CLUSTER, tag_ttl_s=60)
     stage.together.age_s = 4.0
     assert await meaning(tags) == NEW
     assert stage.heard.tags[Tag("v1")] == Known(NEW, int(NOW) - 4)
     stage.now = NOW + 57
     assert await meaning(tags) == NEW
-    assert len(stage.upstream.asked) == 2, "a minute after it was said it is not fresh any more"
+    assert len(stage.upstream.asked) == 2, "the answer is a minute old"
 
 
 @pytest.mark.parametrize(("rule", "age_max_s"), [(Rule.UPSTREAM, TAG_MOMENT_S), (Rule.CLUSTER, 60.0)])
-async def test_how_old_that_may_be_the_policy_says(stage: Stage, rule: Rule, age_max_s: float) -> None:
+async def test_the_policy_limits_the_age_of_a_shared_answer(stage: Stage, rule: Rule, age_max_s: float) -> None:
     stage.knows(Known(OLD, 1, invalidated_at=7))
     await meaning(stage.tags(tags=rule, tag_ttl_s=60))
     assert stage.together.asked == [(age_max_s, 7)], "and not from before the invalidation"
 
 
-async def test_of_a_protected_registry_each_node_asks_for_itself(stage: Stage) -> None:
+async def test_each_node_asks_a_protected_registry_itself(stage: Stage) -> None:
     assert await meaning(stage.tags(authorize=Authorize.UPSTREAM)) == NEW
     assert (len(stage.upstream.asked), stage.together.asked) == (1, [])
 
 
-async def test_with_cluster_a_runtime_that_holds_an_old_image_makes_nothing_fresh(stage: Stage) -> None:
+async def test_with_cluster_a_stored_image_does_not_count_as_a_fresh_answer(stage: Stage) -> None:
     stage.knows(Known(stored=OLD))
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
@@ -255,37 +255,37 @@ async def test_with_cluster_an_invalidation_makes_the_next_pull_ask(stage: Stage
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
-async def test_with_cluster_the_registry_is_asked_when_nobody_has_what_is_known(stage: Stage) -> None:
+async def test_with_cluster_the_registry_is_asked_if_no_node_holds_the_known_image(stage: Stage) -> None:
     stage.knows(Known(OLD, int(NOW)))
     stage.objects.held = {NEW}
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
-async def test_what_lies_in_the_future_is_not_fresh(stage: Stage) -> None:
+async def test_an_answer_dated_in_the_future_is_not_fresh(stage: Stage) -> None:
     stage.knows(Known(OLD, int(NOW) + 3600))
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
-async def test_with_never_a_tag_is_not_found_and_nobody_is_asked(stage: Stage) -> None:
+async def test_with_never_a_tag_is_not_found_and_the_registry_is_not_asked(stage: Stage) -> None:
     with pytest.raises(NotFoundError):
         await meaning(stage.tags(tags=Rule.NEVER))
     assert stage.upstream.asked == []
 
 
-async def test_those_who_ask_the_same_at_the_same_time_are_one_request(stage: Stage) -> None:
+async def test_concurrent_equal_requests_share_one_request_to_the_registry(stage: Stage) -> None:
     stage.upstream.going_on.clear()
     tags = stage.tags()
     asking = [asyncio.create_task(meaning(tags)) for _ in range(20)]
     await asyncio.sleep(0)
     asking[0].cancel()
     stage.upstream.going_on.set()
-    assert await asyncio.gather(*asking[1:]) == [NEW] * 19, "who goes away takes nothing from the others"
+    assert await asyncio.gather(*asking[1:]) == [NEW] * 19, "a cancelled client affects no other"
     assert stage.upstream.asked == [None]
     await meaning(tags)
-    assert len(stage.upstream.asked) == 2, "an answer is shared by those who waited for it alone"
+    assert len(stage.upstream.asked) == 2, "only concurrent clients share an answer"
 
 
-async def test_who_asks_after_an_invalidation_does_not_share_what_was_asked_before(stage: Stage) -> None:
+async def test_a_client_after_an_invalidation_does_not_join_an_earlier_request(stage: Stage) -> None:
     stage.upstream.going_on.clear()
     tags = stage.tags()
     before = asyncio.create_task(meaning(tags))
@@ -298,7 +298,7 @@ async def test_who_asks_after_an_invalidation_does_not_share_what_was_asked_befo
     assert stage.together.asked == [(TAG_MOMENT_S, 0), (TAG_MOMENT_S, int(NOW))]
 
 
-async def test_what_was_asked_before_an_invalidation_is_not_verified_after_it(stage: Stage) -> None:
+async def test_an_answer_is_dated_when_its_request_was_sent(stage: Stage) -> None:
     stage.upstream.going_on.clear()
     asking = asyncio.create_task(meaning(stage.tags()))
     while not stage.upstream.asked:
@@ -306,27 +306,27 @@ async def test_what_was_asked_before_an_invalidation_is_not_verified_after_it(st
     stage.now = NOW + 3
     stage.upstream.going_on.set()
     assert await asking == NEW
-    assert stage.heard.tags[Tag("v1")].verified_at == int(NOW), "as of when it was asked"
+    assert stage.heard.tags[Tag("v1")].verified_at == int(NOW), "an invalidation in between outranks it"
 
 
-async def test_other_credentials_are_another_question(stage: Stage) -> None:
+async def test_clients_with_different_credentials_share_no_request(stage: Stage) -> None:
     tags = stage.tags()
     requests = [V1, Request(REPOSITORY, Kind.MANIFEST, Tag("v1"), authorization="Bearer a")]
     await asyncio.gather(*(meaning(tags, request) for request in requests))
     assert stage.upstream.asked == [None, "Bearer a"]
 
 
-async def test_of_a_protected_registry_fresh_tags_are_for_those_who_were_let_in(stage: Stage) -> None:
+async def test_only_authorized_clients_get_cached_tags_of_a_protected_registry(stage: Stage) -> None:
     stage.knows(Known(OLD, int(NOW)))
     tags = stage.tags(tags=Rule.CLUSTER, authorize=Authorize.UPSTREAM)
-    assert await meaning(tags) == NEW, "the first one is asked for"
+    assert await meaning(tags) == NEW, "the first request goes to the registry"
     stage.knows(Known(OLD, int(NOW)))
     assert await meaning(tags) == OLD
     assert len(stage.upstream.asked) == 1
 
 
 @pytest.mark.parametrize("unreachable", Unreachable)
-async def test_of_a_protected_registry_that_is_away_strangers_get_the_last_known_only_if_it_fails_open(
+async def test_unauthorized_clients_get_a_protected_tag_in_an_outage_only_with_unreachable_open(
     stage: Stage, unreachable: Unreachable
 ) -> None:
     stage.knows(Known(OLD, int(NOW)))
@@ -350,7 +350,7 @@ async def test_of_a_protected_registry_that_is_away_strangers_get_the_last_known
         (403, KEEP, Known(OLD, 1), ""),
     ],
 )
-async def test_a_refusal_stands_unless_a_deleted_tag_is_to_be_kept(
+async def test_a_refusal_is_relayed_unless_the_rule_keeps_a_deleted_tag(
     stage: Stage, caplog: pytest.LogCaptureFixture, status: int, rules: dict[str, object], known: Known, logged: str
 ) -> None:
     stage.knows(known)

@@ -1,4 +1,4 @@
-"""A challenge is understood as far as it has to be, whatever a registry makes of it."""
+"""Challenges and tokens are parsed, in every form that registries send."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def find(value: str) -> Challenge | None:
     return Challenge.find([("Content-Type", "x"), ("WWW-Authenticate", value)])
 
 
-def test_a_bearer_challenge_says_where_tokens_are_and_for_what() -> None:
+def test_a_bearer_challenge_names_the_token_server_the_service_and_the_scope() -> None:
     challenge = find('Bearer realm="https://auth.test/token",service="a b",scope="repository:team/app:pull",error="x"')
     assert challenge == Challenge("https://auth.test/token", "a b", "repository:team/app:pull")
     assert challenge.url == "https://auth.test/token?service=a+b&scope=repository%3Ateam%2Fapp%3Apull"
@@ -40,7 +40,7 @@ def test_a_realm_may_have_a_query_and_be_unquoted() -> None:
         'Bearer realm="https://auth.test/token",service="\udcff"',
     ],
 )
-def test_other_challenges_are_of_no_use(value: str) -> None:
+def test_other_challenges_are_ignored(value: str) -> None:
     assert find(value) is None
 
 
@@ -70,7 +70,7 @@ def test_any_answer_of_a_token_server_can_be_read(body: bytes) -> None:
     read_token(body)
 
 
-def test_a_password_is_told_from_a_token() -> None:
+def test_a_password_is_distinguished_from_a_token() -> None:
     assert is_basic("Basic eDp5")
     assert is_basic("basic eDp5")
     assert not is_basic("Bearer x")
@@ -81,7 +81,7 @@ def jwt(claims: object) -> str:
     return "Bearer a." + base64.urlsafe_b64encode(orjson.dumps(claims)).rstrip(b"=").decode() + ".c"
 
 
-def test_the_end_of_a_token_is_read_where_it_says_so() -> None:
+def test_the_expiry_of_a_jwt_is_read() -> None:
     assert expires_at(jwt({"exp": 12})) == 12.0
     assert expires_at(jwt({"exp": "12"})) is None
     assert expires_at(jwt([])) is None
@@ -89,7 +89,7 @@ def test_the_end_of_a_token_is_read_where_it_says_so() -> None:
 
 
 @given(st.text(max_size=50))
-def test_any_header_can_be_looked_into(text: str) -> None:
+def test_any_header_can_be_parsed_for_an_expiry(text: str) -> None:
     expires_at(text)
     expires_at(f"Bearer a.{text}.c")
 
@@ -116,7 +116,7 @@ def test_the_bearer_challenge_is_found_among_others(values: list[str]) -> None:
     assert Challenge.find(headers) == Challenge("https://auth.test/token", "s", "repository:team/app:pull")
 
 
-def test_of_several_bearer_challenges_the_first_that_can_be_used_counts() -> None:
+def test_the_first_usable_bearer_challenge_is_chosen() -> None:
     assert find(f'Bearer realm="/nowhere", {BEARER}') == Challenge(
         "https://auth.test/token", "s", "repository:team/app:pull"
     )

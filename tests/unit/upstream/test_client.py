@@ -35,7 +35,7 @@ async def client_of(*urls, proxy=""):
 
 @asynccontextmanager
 async def listening(talk, tls=None):
-    """Gives the port."""
+    """Yields the port."""
     tasks = []
 
     async def converse(reader, writer):
@@ -58,7 +58,7 @@ async def listening(talk, tls=None):
 
 @asynccontextmanager
 async def keeping(answer=lambda _: OK, tls=None):
-    """A server that keeps its connections, until `answer` gives None. Gives its URL, and the heads of each of them."""
+    """A server that keeps its connections until `answer` returns None. Yields its URL and each connection's heads."""
     heard = []
 
     async def talk(reader, writer):
@@ -83,7 +83,7 @@ async def get(client, url, method="GET", headers=(), **options):
 
 
 def contexts(*names):
-    """For a server of these names, and for who trusts it."""
+    """The TLS contexts of a server with these names, and of a client that trusts it."""
     authority = trustme.CA()
     server, client = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), ssl.create_default_context()
     authority.issue_cert(*names).configure_cert(server)
@@ -92,7 +92,7 @@ def contexts(*names):
 
 
 @on_both_loops
-def test_one_connection_takes_request_after_request(run):
+def test_one_connection_serves_consecutive_requests(run):
     def answer(heads):
         return OK.removesuffix(b"ok") if heads[-1].startswith(b"HEAD") else OK
 
@@ -121,14 +121,14 @@ async def test_a_connection_is_kept_only_at_the_exact_end_of_an_answer(method, a
     assert list(map(len, heard)) == [1, 1]
 
 
-async def test_the_rest_of_an_answer_that_was_given_up_is_nobodys():
+async def test_the_rest_of_an_abandoned_response_reaches_no_other_request():
     async with keeping(lambda _: OK[:-1]) as (url, heard), client_of(url) as client:
         for _ in range(2):
             (await client.request("GET", url, ())).close()
     assert list(map(len, heard)) == [1, 1]
 
 
-async def test_what_got_no_answer_on_a_kept_connection_is_sent_again_once():
+async def test_a_request_without_a_response_on_a_reused_connection_is_sent_once_more():
     async with keeping(lambda heads: OK if len(heads) == 1 else None) as (url, heard), client_of(url) as client:
         assert [await get(client, url) for _ in range(2)] == [b"ok"] * 2
     assert list(map(len, heard)) == [2, 1]
@@ -147,7 +147,7 @@ async def test_idle_connections_are_closed_at_their_limits(limit, monkeypatch):
 
 
 @on_both_loops
-def test_a_body_is_not_taken_faster_than_it_is_read(run):
+def test_a_body_is_not_received_faster_than_it_is_read(run):
     size = 64_000_000
 
     async def main():
@@ -178,7 +178,7 @@ async def test_a_header_cannot_become_two(header):
     assert heard == []
 
 
-async def test_credentials_do_not_come_back_once_a_redirect_has_led_elsewhere():
+async def test_credentials_are_not_restored_after_a_redirect_to_another_host():
     def lead(to):
         return f"HTTP/1.1 302 There\r\nLocation: {to}\r\nContent-Length: 0\r\n\r\n".encode()
 
@@ -212,7 +212,7 @@ async def test_the_next_address_of_a_name_is_tried_when_one_refuses(monkeypatch)
 
 @asynccontextmanager
 async def tunnelling(port, tls=None):
-    """A proxy that leads each tunnel to one port. Gives its URL, and the heads that it hears."""
+    """A proxy that connects every tunnel to one port. Yields its URL and the heads that it received."""
     heard = []
 
     async def carry(reader, writer):
@@ -261,7 +261,7 @@ def test_tls_goes_through_a_tunnel_that_is_kept_and_sees_no_credentials(run, pro
     run(main())
 
 
-async def test_a_connection_that_was_not_verified_is_not_used_by_who_verifies():
+async def test_an_unverified_connection_is_not_reused_by_a_request_that_verifies():
     server_side, _ = contexts(HOST)
     async with keeping(tls=server_side) as (url, _), client_of(url) as client:
         assert await get(client, url, tls=False) == b"ok"
@@ -281,7 +281,7 @@ async def test_the_systems_certificates_are_read_again_if_there_were_none(monkey
         assert await get(client, url) == b"ok"
 
 
-async def test_failures_are_told_in_words():
+async def test_failures_have_readable_messages():
     async def told(url, proxy=""):
         async with client_of(url, proxy=proxy) as client:
             with pytest.raises((OSError, ValueError)) as failure:

@@ -1,4 +1,4 @@
-"""What comes from registries is counted, and every "no" of theirs is noted where it belongs."""
+"""Bytes from registries are counted, and each refusal is noted in its request's trace."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REPOSITORY = Repository("registry.test", "lib/app")
         ("500 Internal Server Error", What.UNAVAILABLE),
     ],
 )
-async def test_a_no_is_noted_whatever_the_registry_was_asked(status: str, noted: What) -> None:
+async def test_a_refusal_is_noted_for_every_kind_of_request(status: str, noted: What) -> None:
     async with (
         scripted(answering(status, ["Content-Length: 0"])) as server,
         Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,

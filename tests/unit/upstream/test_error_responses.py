@@ -1,4 +1,4 @@
-"""How long a registry wants to be left alone, however it says so."""
+"""The backoff after a registry's error, with and without Retry-After."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_any_retry_after_can_be_read(text: str, date: str) -> None:
         ("500 Oops", [], UnavailableError, RETRY_S),
     ],
 )
-async def test_a_registry_that_has_had_enough_is_left_alone(
+async def test_each_error_status_has_its_class_and_its_backoff(
     status: str, headers: list[str], failure: type[UnavailableError], seconds: float
 ) -> None:
     async with scripted(answering(status, ["Content-Length: 0", *headers])) as server:

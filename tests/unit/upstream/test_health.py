@@ -1,4 +1,4 @@
-"""What is told of registries that do not answer, or give little."""
+"""What the agent records and reports about registries that fail or are slow."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Clock:
         return self.now
 
 
-def test_a_registry_that_is_silent_is_told_until_it_answers_or_for_a_while() -> None:
+def test_a_silent_registry_is_reported_until_it_answers_or_the_report_expires() -> None:
     clock = Clock()
     condition = Condition(clock)
     condition.silent("a", "no name server")
@@ -24,7 +24,7 @@ def test_a_registry_that_is_silent_is_told_until_it_answers_or_for_a_while() -> 
     assert condition.silences() == {}
 
 
-def test_the_rate_of_a_registry_is_that_of_all_its_objects_together() -> None:
+def test_a_registrys_rate_covers_all_concurrent_downloads() -> None:
     clock = Clock()
     condition = Condition(clock)
     for name, size in (("slow", 300_000), ("fine", 900_000)):
@@ -40,17 +40,17 @@ def test_the_rate_of_a_registry_is_that_of_all_its_objects_together() -> None:
     assert condition.slow() == {}
 
 
-def test_what_comes_at_once_says_nothing_of_a_rate() -> None:
+def test_a_short_download_says_nothing_about_the_rate() -> None:
     condition = Condition(Clock())
     condition.begins("a")
     condition.ends("a", 10)
     assert condition.slow() == {}
 
 
-def test_clients_wait_once_for_a_registry_that_is_out_of_order_until_it_gives_something() -> None:
+def test_the_backoff_grows_while_errors_last_and_a_success_resets_it() -> None:
     clock = Clock()
     condition = Condition(clock)
-    assert [condition.refuses("a", 1.0) for _ in range(3)] == [1.0] * 3, "all at the same moment"
+    assert [condition.refuses("a", 1.0) for _ in range(3)] == [1.0] * 3, "concurrent errors count as one"
     clock.now += WAITED_S / 2
     assert condition.refuses("a", 1.0) == 1.0
     clock.now += WAITED_S / 2

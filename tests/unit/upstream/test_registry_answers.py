@@ -1,4 +1,4 @@
-"""What registries, caches and proxies really answer, where that is not what the specification says."""
+"""Responses of real registries, caches and proxies that differ from the specification."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def read(upstream: Upstream, request: Request) -> bytes:
     ],
     ids=["401", "403", "404", "405", "501", "no type", "no length", "length 0", "no digest", "another digest"],
 )
-async def test_a_manifest_whose_head_is_refused_or_says_too_little_is_described_by_a_get(head: Script) -> None:
+async def test_a_manifest_is_described_by_get_if_head_is_refused_or_incomplete(head: Script) -> None:
     async with scripted(by_method(head, giving(MANIFEST, TYPE))) as server, at(server.url) as upstream:
         descriptor = await upstream.resolve(by_tag())
     assert (descriptor.media_type, descriptor.digest, descriptor.size) == (
@@ -90,13 +90,13 @@ async def test_a_manifest_whose_head_is_refused_or_says_too_little_is_described_
 @pytest.mark.parametrize(
     "headers", [[], ["Content-Type: text/plain"], ["Content-Type: application/json; charset=utf-8"]]
 )
-async def test_a_manifest_says_itself_of_which_type_it_is_where_the_registry_does_not(headers: list[str]) -> None:
+async def test_a_manifests_own_media_type_is_used_if_the_registry_sends_none(headers: list[str]) -> None:
     async with scripted(giving(MANIFEST, *headers)) as server, at(server.url) as upstream:
         content = await upstream.open(by_tag().by_digest(Digest.of(MANIFEST)))
     assert content.descriptor.media_type == OCI_MANIFEST
 
 
-async def test_the_refusal_of_a_get_counts_where_a_head_is_refused_too() -> None:
+async def test_the_refusal_of_get_is_relayed_if_head_is_refused_too() -> None:
     headers = ['WWW-Authenticate: Bearer realm="https://auth.test"', "Content-Length: 2"]
     script = by_method(answering("404 No", ["Content-Length: 0"]), answering("401 No", headers, b"{}"))
     async with scripted(script) as server, at(server.url) as upstream:
@@ -113,7 +113,7 @@ async def test_a_password_that_a_head_refused_is_not_tried_again_by_a_get() -> N
 
 
 @pytest.mark.parametrize("headers", [[], [f"Docker-Content-Digest: {Digest.of(HTML)}"]])
-async def test_a_page_for_people_is_never_what_a_tag_means(headers: list[str]) -> None:
+async def test_a_tag_never_resolves_to_a_web_page(headers: list[str]) -> None:
     page = giving(HTML, "Content-Type: text/html; charset=utf-8", *headers)
     async with scripted(page) as server, at(server.url) as upstream:
         with pytest.raises(UnavailableError, match="no manifest"):
@@ -164,21 +164,21 @@ async def test_a_layer_that_was_encoded_on_its_way_is_refused(data: bytes) -> No
 
 
 @pytest.mark.parametrize("data", [LAYER, LARGE], ids=["small", "large"])
-async def test_an_empty_answer_is_no_object_that_has_bytes(data: bytes) -> None:
+async def test_an_empty_response_is_refused_for_an_object_that_has_bytes(data: bytes) -> None:
     async with scripted(giving(b"")) as server, at(server.url) as upstream:
         for size in (None, len(data)):
             with pytest.raises(UnavailableError):
                 await upstream.open(blob(data, size=size))
 
 
-async def test_an_object_without_bytes_is_given() -> None:
+async def test_an_empty_object_is_served() -> None:
     async with scripted(giving(b"")) as server, at(server.url) as upstream:
         assert await read(upstream, blob(b"")) == b""
 
 
 @pytest.mark.parametrize("size", [None, len(LARGE)])
-async def test_what_is_left_of_an_object_of_known_size_is_asked_for_with_its_end(size: int | None) -> None:
-    """Some proxies refuse `bytes=N-`, and give `bytes=N-M`."""
+async def test_a_range_of_an_object_of_known_size_is_requested_with_its_end(size: int | None) -> None:
+    """Some proxies refuse `bytes=N-`, and serve `bytes=N-M`."""
     start = len(LARGE) - 10
     headers = [f"Content-Range: bytes {start}-{len(LARGE) - 1}/{len(LARGE)}", "Content-Length: 10"]
     async with scripted(answering("206 Part", headers, LARGE[start:])) as server, at(server.url) as upstream:
@@ -204,20 +204,20 @@ BAD_CACHES: dict[str, Callable[[bytes], Script]] = {
 
 
 @pytest.mark.parametrize("cache", BAD_CACHES.values(), ids=BAD_CACHES.keys())
-async def test_what_a_cache_gives_wrong_the_next_one_is_asked_for(cache: Callable[[bytes], Script]) -> None:
+async def test_the_next_endpoint_is_asked_after_a_caches_bad_response(cache: Callable[[bytes], Script]) -> None:
     async with scripted(cache(LAYER)) as bad, scripted(giving(LAYER)) as good, at(bad.url, good.url) as upstream:
         for hashes in (False, True):
             assert await read(upstream, blob(LAYER, hashes=hashes, size=len(LAYER))) == LAYER
 
 
 @pytest.mark.parametrize("cache", [name for name in BAD_CACHES if name != "wrong bytes"])
-async def test_what_a_cache_gives_wrong_of_a_large_layer_the_next_one_is_asked_for(cache: str) -> None:
+async def test_the_next_endpoint_is_asked_after_a_caches_bad_response_for_a_large_layer(cache: str) -> None:
     async with scripted(BAD_CACHES[cache](LARGE)) as bad, scripted(giving(LARGE)) as good:
         async with at(bad.url, good.url) as upstream:
             assert await read(upstream, blob(LARGE, size=len(LARGE))) == LARGE
 
 
-async def test_what_is_in_doubt_no_cache_is_asked_for() -> None:
+async def test_no_cache_is_asked_for_a_suspect_blob() -> None:
     """Wrong bytes of a large layer are found only when the runtime commits it."""
     async with scripted(giving(bytes(len(LARGE)))) as bad, scripted(giving(LARGE)) as good:
         async with at(bad.url, good.url) as upstream:
@@ -225,12 +225,12 @@ async def test_what_is_in_doubt_no_cache_is_asked_for() -> None:
     assert bad.heard == []
 
 
-async def test_what_a_cache_says_wrong_of_a_tag_the_next_one_is_asked_for() -> None:
+async def test_the_next_endpoint_is_asked_after_a_caches_bad_response_for_a_tag() -> None:
     async with scripted(PAGE) as bad, scripted(giving(MANIFEST, TYPE)) as good, at(bad.url, good.url) as upstream:
         assert (await upstream.resolve(by_tag())).digest == Digest.of(MANIFEST)
 
 
-async def test_a_cache_in_the_place_of_a_registry_lets_the_client_log_in_there() -> None:
+async def test_a_client_can_log_in_at_a_cache_that_replaces_the_registry() -> None:
     headers = ['WWW-Authenticate: Basic realm="cache"', "Content-Length: 0"]
 
     async def guarded(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -248,7 +248,7 @@ async def test_a_cache_in_the_place_of_a_registry_lets_the_client_log_in_there()
 
 
 def wanting(login: str, script: Script) -> Script:
-    """Lets in only those who bring this header, and names a place to get it."""
+    """Requires this Authorization header, and challenges all other requests."""
     challenge = ['WWW-Authenticate: Bearer realm="https://cache.test/token"', "Content-Length: 0"]
 
     async def guarded(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -267,7 +267,7 @@ def behind(cache: str, registry: str, *, is_protected: bool = False) -> Upstream
 
 
 @pytest.mark.parametrize("login", ["Bearer of-the-cache", "Basic eDp5"])
-async def test_a_cache_that_wants_a_login_is_logged_in_to_as_without_the_mirror(login: str) -> None:
+async def test_a_client_logs_in_at_a_cache_as_it_would_without_the_mirror(login: str) -> None:
     async with scripted(wanting(login, giving(LAYER))) as cache, scripted(giving(LAYER)) as registry:
         async with behind(cache.url, registry.url) as upstream:
             with pytest.raises(RefusedError) as refusal:
@@ -304,8 +304,10 @@ async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
 
 
 @pytest.mark.parametrize(("all_or_nothing", "is_protected"), [(True, False), (False, True)])
-async def test_who_logs_in_at_the_registry_passes_a_closed_cache_over(all_or_nothing: bool, is_protected: bool) -> None:
-    """podman reads challenges at `/v2/` alone, and a protected registry says itself whom it lets in."""
+async def test_a_closed_cache_is_skipped_for_a_client_that_logs_in_at_the_registry(
+    all_or_nothing: bool, is_protected: bool
+) -> None:
+    """podman reads challenges only at `/v2/`, and a protected registry authorizes its clients itself."""
     request = blob(LAYER, authorization="Bearer b", all_or_nothing=all_or_nothing)
     async with scripted(wanting("Bearer a", PAGE)) as cache, scripted(wanting("Bearer b", giving(LAYER))) as registry:
         async with behind(cache.url, registry.url, is_protected=is_protected) as upstream:
@@ -332,7 +334,7 @@ async def test_a_redirect_is_followed_byte_for_byte(link: str, host: str, monkey
         await (redirect if "/v2/" in heard.path else giving(LAYER))(heard, writer)
 
     async with scripted(lead) as server:
-        if host:  # a proxy hears the whole address
+        if host:  # a proxy receives the whole URL
             monkeypatch.setenv("HTTP_PROXY", server.url)
         async with at("http://registry.test" if host else server.url) as upstream:
             assert await read(upstream, blob(LAYER)) == LAYER
@@ -395,7 +397,7 @@ async def test_warnings_of_the_registry_about_a_list_are_passed_on() -> None:
 
 
 @pytest.mark.parametrize("part", [None, ByteRange(1000, None), ByteRange(10, 19)])
-async def test_a_small_layer_that_comes_slowly_goes_on_before_all_of_it_came(
+async def test_a_slow_small_layer_is_streamed_before_it_is_complete(
     part: ByteRange | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verification, "SIZED_S", 0)

@@ -1,4 +1,4 @@
-"""The upstream registry is asked as the client asked, and everything it can answer has a meaning."""
+"""The registry gets each request as the client sent it, and each of its possible responses has a defined result."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def upstream_at(url: str, ca_file: Path | None = None) -> AsyncGenerator[U
         yield upstream
 
 
-async def test_the_clients_header_goes_along_and_nothing_else_does() -> None:
+async def test_the_clients_authorization_is_forwarded_and_no_other_credentials_are() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         async with upstream_at(server.url) as upstream:
             content = await upstream.open(wanted(authorization="Bearer token", accept="a/b, c/d"))
@@ -63,7 +63,7 @@ async def test_the_clients_header_goes_along_and_nothing_else_does() -> None:
     assert "Bearer" not in repr(wanted(authorization="Bearer token"))
 
 
-async def test_credentials_that_lie_on_the_node_are_not_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_credentials_in_files_on_the_node_are_not_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     netrc = tmp_path / "netrc"
     netrc.write_text(f"machine {HOST} login operator password secret\n")
     monkeypatch.setenv("NETRC", str(netrc))
@@ -74,7 +74,7 @@ async def test_credentials_that_lie_on_the_node_are_not_used(monkeypatch: pytest
     assert [heard.headers.get("authorization") for heard in server.heard] == [None, "Bearer token"]
 
 
-async def test_a_proxy_gets_the_credentials_of_its_url_alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_a_proxy_gets_only_the_credentials_of_its_url(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     netrc = tmp_path / "netrc"
     netrc.write_text(f"machine {HOST} login other password other\n")
     monkeypatch.setenv("NETRC", str(netrc))
@@ -87,7 +87,7 @@ async def test_a_proxy_gets_the_credentials_of_its_url_alone(monkeypatch: pytest
     assert [heard.headers.get("proxy-authorization") for heard in proxy.heard] == expected
 
 
-async def test_a_challenge_comes_back_whole() -> None:
+async def test_a_challenge_is_relayed_whole() -> None:
     challenge = (
         'Bearer realm="https://auth.test/token",service="s",scope="repository:lib/app:pull",error="invalid_token"'
     )
@@ -103,21 +103,21 @@ async def test_a_challenge_comes_back_whole() -> None:
 
 
 @pytest.mark.parametrize("status", ["400 Bad Request", "403 Forbidden", "404 Not Found", "410 Gone"])
-async def test_a_no_to_this_client_is_relayed(status: str) -> None:
+async def test_a_refusal_is_relayed(status: str) -> None:
     async with scripted(answering(status, ["Content-Length: 2"], b"no")) as server, upstream_at(server.url) as upstream:
         with pytest.raises(RefusedError, match=status[:3]):
             await upstream.open(wanted())
 
 
 @pytest.mark.parametrize("status", ["429 Too Many Requests", "500 Oops", "502 Bad Gateway", "503 No", "204 Nothing"])
-async def test_a_registry_in_trouble_is_unavailable_and_never_a_429(status: str) -> None:
+async def test_a_failing_registry_is_unavailable_and_never_a_429(status: str) -> None:
     async with scripted(answering(status, ["Content-Length: 0"])) as server, upstream_at(server.url) as upstream:
         with pytest.raises(UnavailableError, match=status[:3]):
             await upstream.open(wanted())
 
 
 def in_two_parts(status: str, body: bytes) -> Script:
-    """The answer whose body comes in two segments."""
+    """A response whose body arrives in two segments."""
 
     async def script(_: Heard, writer: asyncio.StreamWriter) -> None:
         head = f"HTTP/1.1 {status}\r\nWWW-Authenticate: Bearer\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -214,21 +214,21 @@ async def test_a_registry_that_is_down_is_unavailable() -> None:
             await upstream.resolve(wanted(Tag("v1")))
 
 
-async def test_wrong_bytes_are_found_out_before_the_first_one_goes_on() -> None:
+async def test_wrong_bytes_are_detected_before_the_first_one_is_sent() -> None:
     async with scripted(answering("200 OK", ["Content-Length: 100"], b"x" * 100)) as server:
         async with upstream_at(server.url) as upstream:
             with pytest.raises(CorruptError):
                 await upstream.open(wanted())
 
 
-async def test_wrong_bytes_of_a_blob_whose_size_is_not_told_are_found_out_as_well() -> None:
+async def test_wrong_bytes_are_detected_without_a_content_length_too() -> None:
     async with scripted(answering("200 OK", body=b"x" * 100)) as server, upstream_at(server.url) as upstream:
         for size in (None, 100):
             with pytest.raises(CorruptError):
                 await upstream.open(wanted(size=size))
 
 
-async def test_a_blob_whose_size_is_not_told_has_that_of_its_manifest() -> None:
+async def test_a_blob_without_a_content_length_has_the_size_from_its_manifest() -> None:
     large = bytes(9_000_000)
     digest = Digest.of(large)
     async with scripted(answering("200 OK", body=large)) as server, upstream_at(server.url) as upstream:
@@ -243,7 +243,7 @@ async def test_a_blob_whose_size_is_not_told_has_that_of_its_manifest() -> None:
             await read_all(short.body, len(large) + 1)
 
 
-async def test_a_blob_of_which_nobody_told_the_size_is_known_when_it_is_small_and_streams_when_it_is_large() -> None:
+async def test_a_blob_of_unknown_size_is_verified_first_if_small_and_streamed_if_large() -> None:
     async with scripted(answering("200 OK", body=BLOB)) as server, upstream_at(server.url) as upstream:
         content = await upstream.open(wanted())
         assert (content.descriptor.size, content.positions) == (len(BLOB), range(len(BLOB)))
@@ -255,7 +255,7 @@ async def test_a_blob_of_which_nobody_told_the_size_is_known_when_it_is_small_an
         assert await read_all(content.body, len(large)) == large
 
 
-async def test_a_blob_of_which_nobody_told_the_size_streams_after_some_seconds_if_it_comes_slowly(
+async def test_a_slow_blob_of_unknown_size_is_streamed_after_some_seconds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(verification, "SIZED_S", 0.1)
@@ -295,7 +295,7 @@ async def test_an_endless_manifest_is_given_up_at_the_limit() -> None:
             await upstream.open(wanted(kind=Kind.MANIFEST))
 
 
-async def test_a_large_blob_streams_in_part_from_where_it_was_asked() -> None:
+async def test_a_large_blob_is_streamed_from_the_requested_offset() -> None:
     large = b"z" * 9_000_000
     digest = Digest.of(large)
 
@@ -310,7 +310,7 @@ async def test_a_large_blob_streams_in_part_from_where_it_was_asked() -> None:
         assert await read_all(content.body, 100) == large[8999990:]
 
 
-async def test_a_server_that_ignores_a_range_is_read_past_what_was_not_asked_for() -> None:
+async def test_the_start_is_skipped_if_a_server_ignores_a_range() -> None:
     large = hashlib.sha256(b"seed").digest() * 300_000
     head = ["Content-Type: application/octet-stream", f"Content-Length: {len(large)}"]
     async with scripted(answering("200 OK", head, large)) as server, upstream_at(server.url) as upstream:
@@ -323,7 +323,7 @@ async def test_credentials_do_not_follow_a_redirect_to_another_host() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as storage:
         redirect = answering("307 Temporary Redirect", [f"Location: {storage.url}/signed?key=1", "Content-Length: 0"])
         async with scripted(redirect) as server:
-            # Both are configured, for both are on loopback, where a redirect leads to nothing else.
+            # Both are configured, because a redirect may lead to no other loopback address.
             registries = Registries({REGISTRY: (Endpoint(server.url),), "storage.test": (Endpoint(storage.url),)})
             async with Upstream(registries) as upstream:
                 content = await upstream.open(wanted(authorization="Basic secret"))
@@ -347,7 +347,7 @@ async def test_headers_that_an_operator_configured_go_to_no_other_host() -> None
     assert storage.heard[0].headers["range"] == "bytes=0-"
 
 
-async def test_a_tag_is_explained_by_a_head() -> None:
+async def test_a_tag_is_resolved_with_head() -> None:
     headers = [TYPE, f"Docker-Content-Digest: {Digest.of(MANIFEST)}", f"Content-Length: {len(MANIFEST)}"]
     async with scripted(answering("200 OK", headers)) as server, upstream_at(server.url) as upstream:
         descriptor = await upstream.resolve(wanted(Tag("v1")))
@@ -356,7 +356,7 @@ async def test_a_tag_is_explained_by_a_head() -> None:
     assert [heard.method for heard in server.heard] == ["HEAD"]
 
 
-async def test_a_registry_that_tells_no_digest_is_asked_for_the_manifest_itself() -> None:
+async def test_the_manifest_is_fetched_if_the_registry_sends_no_digest() -> None:
     async def serve(heard: Heard, writer: asyncio.StreamWriter) -> None:
         body = b"" if heard.method == "HEAD" else MANIFEST
         writer.write(f"HTTP/1.1 200 OK\r\n{TYPE}\r\nContent-Length: {len(MANIFEST)}\r\n\r\n".encode() + body)
@@ -377,7 +377,7 @@ async def test_an_unusable_digest_is_unavailable(digest: str) -> None:
 
 @asynccontextmanager
 async def tls_server(context: ssl.SSLContext) -> AsyncGenerator[str]:
-    """A registry that has one blob, and speaks TLS as told; gives its URL."""
+    """A registry with one blob and these TLS settings. Yields its URL."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError, asyncio.IncompleteReadError):
@@ -409,7 +409,7 @@ async def test_tls_is_verified_against_the_configured_ca(tmp_path: Path) -> None
             assert await read_all(content.body, 1000) == BLOB
 
 
-async def test_a_client_certificate_is_shown_and_read_again_when_the_settings_are(tmp_path: Path) -> None:
+async def test_a_client_certificate_is_sent_and_is_reloaded_with_the_settings(tmp_path: Path) -> None:
     authority = trustme.CA()
     ca_file, certificate, key = (tmp_path / name for name in ("ca.pem", "client.pem", "client.key"))
     authority.cert_pem.write_to_path(str(ca_file))
@@ -442,7 +442,7 @@ async def test_a_client_certificate_is_shown_and_read_again_when_the_settings_ar
                 await upstream.open(wanted())
 
 
-def test_of_registries_that_clients_name_nothing_is_remembered() -> None:
+def test_registries_that_clients_name_are_not_remembered() -> None:
     registries = Registries({})
     for number in range(100):
         assert registries.context(registries.endpoints(f"registry{number}.example")[-1]) is True
@@ -487,7 +487,7 @@ async def test_other_mirrors_are_asked_before_the_registry_and_get_no_credential
 
 
 @pytest.mark.parametrize("status", ["401 Unauthorized", "403 Forbidden", "404 Not Found", "500 Oops", "429 Too Many"])
-async def test_what_a_mirror_refuses_the_registry_is_asked_for(status: str) -> None:
+async def test_the_registry_is_asked_after_a_mirrors_refusal(status: str) -> None:
     good = answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)
     async with scripted(answering(status, ["Content-Length: 0"])) as mirror, scripted(good) as registry:
         endpoints = (Endpoint(f"http://{HOST}:{free_port()}"), Endpoint(mirror.url), Endpoint(registry.url))
@@ -511,7 +511,7 @@ async def test_a_mirror_that_is_silent_is_not_waited_for(monkeypatch: pytest.Mon
             assert await read_all(content.body, 1000) == BLOB
 
 
-async def test_a_mirror_that_resolves_no_tags_is_asked_for_digests_alone() -> None:
+async def test_a_mirror_that_resolves_no_tags_is_asked_only_for_digests() -> None:
     answer = answering("200 OK", [f"Docker-Content-Digest: {DIGEST}", TYPE, f"Content-Length: {len(MANIFEST)}"])
     async with scripted(answer) as mirror, scripted(answer) as registry:
         endpoints = (Endpoint(mirror.url, resolves=False), Endpoint(registry.url))
@@ -522,7 +522,7 @@ async def test_a_mirror_that_resolves_no_tags_is_asked_for_digests_alone() -> No
     assert [heard.path.partition("?")[0].rpartition("/")[2] for heard in mirror.heard] == [str(DIGEST)]
 
 
-async def test_whether_a_client_may_have_an_object_the_registry_itself_is_asked() -> None:
+async def test_only_the_registry_itself_authorizes_a_client() -> None:
     yes = answering("200 OK", [f"Docker-Content-Digest: {DIGEST}", TYPE, "Content-Length: 1"], b"x")
     no = answering("401 Unauthorized", ["WWW-Authenticate: Bearer", "Content-Length: 0"])
     async with scripted(yes) as mirror, scripted(no) as registry:
@@ -533,7 +533,7 @@ async def test_whether_a_client_may_have_an_object_the_registry_itself_is_asked(
     assert mirror.heard == []
 
 
-async def test_a_blob_is_attested_by_its_first_byte_since_storage_refuses_head() -> None:
+async def test_a_blob_is_authorized_by_its_first_byte_because_storage_refuses_head() -> None:
     part = f"Content-Range: bytes 0-0/{HASHED_BYTES_MAX + 1}"
 
     async def storage_script(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -555,9 +555,7 @@ async def test_a_blob_is_attested_by_its_first_byte_since_storage_refuses_head()
     ("status", "body", "token"),
     [("200 OK", b'{"token": "t"}', "t"), ("200 OK", b"{}", None), ("401 Unauthorized", b"{}", None)],
 )
-async def test_a_token_for_anybody_is_asked_for_without_saying_who_asks(
-    status: str, body: bytes, token: str | None
-) -> None:
+async def test_an_anonymous_token_is_requested_without_credentials(status: str, body: bytes, token: str | None) -> None:
     async with scripted(answering(status, [f"Content-Length: {len(body)}"], body)) as server:
         async with upstream_at(server.url) as upstream:
             challenge = Challenge(f"{server.url}/token", "s", "repository:lib/app:pull")
@@ -570,20 +568,20 @@ async def test_a_token_for_anybody_is_asked_for_without_saying_who_asks(
     assert "authorization" not in server.heard[0].headers
 
 
-async def test_a_token_that_comes_in_parts_is_one() -> None:
+async def test_a_token_that_arrives_in_parts_is_read_whole() -> None:
     body = b'{"token": "' + b"t" * 3000 + b'"}'
     async with scripted(in_two_parts("200 OK", body)) as server, upstream_at(server.url) as upstream:
         token = await upstream.token_for_anybody(REGISTRY, Challenge(f"{server.url}/token"))
     assert token == "t" * 3000
 
 
-async def test_a_registry_with_tls_leads_to_no_token_server_without() -> None:
+async def test_a_registry_with_tls_may_not_name_a_token_server_without_tls() -> None:
     async with upstream_at("https://registry.test") as upstream:
         with pytest.raises(UnavailableError, match="without TLS"):
             await upstream.token_for_anybody(REGISTRY, Challenge("http://auth.test/token"))
 
 
-async def test_headers_that_are_set_for_an_endpoint_go_along() -> None:
+async def test_an_endpoints_configured_headers_are_sent() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         endpoint = Endpoint(f"{server.url}/proxy", override_path=True, headers=(("X-Key", "1"),))
         async with Upstream(Registries({REGISTRY: (endpoint,)})) as upstream:
@@ -593,7 +591,7 @@ async def test_headers_that_are_set_for_an_endpoint_go_along() -> None:
     assert "X-Key" not in repr(endpoint)
 
 
-async def test_headers_that_are_set_go_along_with_all_their_values_and_give_way_to_the_clients() -> None:
+async def test_configured_headers_keep_all_their_values_and_the_clients_take_precedence() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         headers = (("X-Key", "1"), ("X-Key", "2"), ("authorization", "Basic own"), ("accept", "a/b"))
         async with Upstream(Registries({REGISTRY: (Endpoint(server.url, headers=headers),)})) as upstream:

@@ -1,4 +1,4 @@
-"""What a tag means, asked of the registry together; in simulated time, with real coordinators."""
+"""Nodes resolve a tag together. The tests run in simulated time, with real coordinators."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CHALLENGE = (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),)
 
 @dataclass
 class Registry:
-    """Says after `answer_s` what a tag means, or that it lets nobody in, or not who does not say who it is."""
+    """Resolves a tag after `answer_s`. If `forbidden` it refuses every client, and if `private` anonymous ones."""
 
     answer_s: float = 0.1
     private: bool = False
@@ -67,7 +67,7 @@ class Zone(FakeCluster):
         return SharedTags(self.registry, self.claims_of(name), random.Random(name), lambda _: self.is_known)
 
     async def ask(self, name: str, request: Request = V1) -> tuple[Descriptor | SourceError, float]:
-        """What a member is told, and after how long."""
+        """A member's answer, and how long it took."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
         try:
@@ -98,7 +98,7 @@ def test_each_node_without_credentials_gets_its_challenge_at_once() -> None:
     play(Registry(private=True), scene)
 
 
-def test_those_whose_credentials_are_refused_do_not_wait_for_each_other() -> None:
+def test_nodes_whose_credentials_are_refused_do_not_wait_for_each_other() -> None:
     async def scene(zone: Zone) -> None:
         told = await asyncio.gather(*(zone.ask(name, with_token(name)) for name in NAMES))
         assert all(isinstance(answer, RefusedError) for answer, _ in told)
@@ -132,7 +132,7 @@ def test_for_a_known_tag_a_node_asks_itself_when_its_leader_is_slow() -> None:
     play(Registry(answer_s=9), scene)
 
 
-def test_for_a_known_tag_the_failures_of_other_nodes_do_not_count() -> None:
+def test_the_failures_of_other_nodes_decide_nothing() -> None:
     async def scene(zone: Zone) -> None:
         zone.is_known = True
         for name in NAMES[:2]:
@@ -143,7 +143,7 @@ def test_for_a_known_tag_the_failures_of_other_nodes_do_not_count() -> None:
     play(Registry(failure=UnavailableError("refused")), scene)
 
 
-def test_another_one_asks_when_the_leader_does_not_renew() -> None:
+def test_another_node_asks_if_the_leader_does_not_renew() -> None:
     async def scene(zone: Zone) -> None:
         leading = asyncio.create_task(zone.ask("node00"))
         await asyncio.sleep(0.1)
@@ -158,7 +158,7 @@ def test_another_one_asks_when_the_leader_does_not_renew() -> None:
     play(Registry(answer_s=60.0), scene)
 
 
-def test_who_waited_too_long_asks_for_itself_a_few_at_a_time() -> None:
+def test_nodes_that_waited_too_long_ask_for_themselves_a_few_at_a_time() -> None:
     async def scene(zone: Zone) -> None:
         leading = asyncio.create_task(zone.ask("node00"))
         await asyncio.sleep(0.1)
@@ -172,7 +172,7 @@ def test_who_waited_too_long_asks_for_itself_a_few_at_a_time() -> None:
     play(Registry(answer_s=60.0), scene)
 
 
-def test_who_comes_without_credentials_is_not_told_what_was_said_to_those_who_have_some() -> None:
+def test_an_anonymous_client_does_not_get_the_answer_of_clients_with_credentials() -> None:
     async def scene(zone: Zone) -> None:
         told = await asyncio.gather(zone.ask("node00", with_token("ann")), zone.ask("node01", with_token("bob")))
         assert [answer for answer, _ in told] == [MEANT, MEANT]
@@ -182,7 +182,7 @@ def test_who_comes_without_credentials_is_not_told_what_was_said_to_those_who_ha
     play(Registry(private=True), scene)
 
 
-def test_who_waits_asks_the_coordinator_ever_less_often_and_not_all_at_the_same_moment() -> None:
+def test_waiting_nodes_poll_the_coordinator_ever_less_often_and_at_different_times() -> None:
     async def scene(zone: Zone) -> None:
         await asyncio.gather(*(zone.ask(name) for name in NAMES))
         claims = Counter(member for _, member in zone.claimed)
@@ -193,7 +193,7 @@ def test_who_waits_asks_the_coordinator_ever_less_often_and_not_all_at_the_same_
     play(Registry(answer_s=3.5), scene)
 
 
-def test_what_another_node_was_told_is_told_with_its_age_for_as_long_as_policy_says() -> None:
+def test_a_shared_answer_has_its_age_and_expires_by_the_policy() -> None:
     async def scene(zone: Zone) -> None:
         await zone.ask("node00")
         said_at = asyncio.get_running_loop().time()
@@ -210,12 +210,12 @@ def test_what_another_node_was_told_is_told_with_its_age_for_as_long_as_policy_s
     play(Registry(), scene)
 
 
-def test_what_was_said_before_an_invalidation_is_not_told_to_who_knows_of_it() -> None:
+def test_a_node_that_knows_of_an_invalidation_gets_no_earlier_answer() -> None:
     async def scene(zone: Zone) -> None:
         await zone.ask("node00")
         for name in ("node01", "node02"):
             await zone.tags(name).meaning(V1, 3.0, 7)
-            assert len(zone.registry.asked) == 2, "once again, for all who know"
+            assert len(zone.registry.asked) == 2, "one more request for all nodes that know of it"
 
     play(Registry(), scene)
 
@@ -232,5 +232,5 @@ def test_a_lagging_node_waits_for_silent_coordinators_no_longer_than_for_a_blob(
 
 
 def with_token(name: str) -> Request:
-    """As a runtime asks that got a token for itself."""
+    """The request of a runtime that has its own token."""
     return replace(V1, authorization=f"Bearer {name}")

@@ -74,7 +74,7 @@ def asked(path: str, *lines: str) -> bytes:
 
 
 async def answered(reader: asyncio.StreamReader) -> tuple[list[str], bytes]:
-    """An answer's head without its date, and its body."""
+    """A response's head without its date, and its body."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
     length = next((int(line.split(": ")[1]) for line in head if line.startswith("content-length")), 0)
     return [line for line in head if not line.startswith("date")], await reader.readexactly(length)
@@ -134,11 +134,11 @@ async def test_an_idle_connection_stays_open_after_an_answer(tmp_path: Path, mon
             writer.write(asked(MANIFEST_PATH))
             assert (await answered(reader))[1] == MANIFEST
             await asyncio.sleep(0.5)
-        writer.write(asked(MANIFEST_PATH)[:20])  # and one that does not go on is closed as ever
+        writer.write(asked(MANIFEST_PATH)[:20])  # a connection without further requests is still closed
         assert await asyncio.wait_for(reader.read(), 5) == b""
 
 
-async def test_a_client_that_leaves_ends_its_answer(tmp_path: Path) -> None:
+async def test_a_response_ends_when_its_client_leaves(tmp_path: Path) -> None:
     face = Face(tmp_path)
     async with face.client() as (_, writer):
         before = len(list(Path("/proc/self/fd").iterdir()))
@@ -155,7 +155,7 @@ async def test_a_client_that_leaves_ends_its_answer(tmp_path: Path) -> None:
         assert not writer.is_closing()
 
 
-async def test_a_connection_stays_while_it_is_used_and_is_closed_when_it_is_idle(tmp_path, monkeypatch):
+async def test_a_connection_stays_open_while_it_is_used_and_is_closed_when_idle(tmp_path, monkeypatch):
     monkeypatch.setattr("mirror.core.http_server.listener.KEEP_ALIVE_S", 1)
     face = Face(tmp_path)
     async with face.client() as (reader, writer):

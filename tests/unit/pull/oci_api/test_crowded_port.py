@@ -1,4 +1,4 @@
-"""However many requests wait for a registry that hangs, probes and what this node has are answered."""
+"""Probes and local objects are served, however many requests wait for a hanging registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the HTTP edge does when its source is slow or breaks off, or says what is no text."""
+"""What the API does when its source is slow, breaks off, or sends invalid UTF-8."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SIZE = 1_000_000
 
 
 class Body:
-    """Gives half of what it promised, then breaks off, or goes on for as long as somebody reads."""
+    """Sends half of its length and then breaks off, or continues for as long as a client reads."""
 
     def __init__(self, *, breaks: bool) -> None:
         self.breaks = breaks
@@ -73,7 +73,9 @@ def url(base: str) -> str:
     return f"{base}/v2/lib/app/blobs/{DIGEST}?ns=registry.test"
 
 
-async def test_no_source_in_time_is_503_so_that_the_runtime_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_timeout_of_all_sources_is_a_503_so_that_the_runtime_falls_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.2)
     app = create_registry(Source(None), Metrics().face("client"))
     async with serving(app) as base, aiohttp.ClientSession() as session, session.get(url(base)) as response:
@@ -109,14 +111,14 @@ async def test_a_challenge_is_relayed_byte_for_byte(challenge: bytes, path: str)
 
 @pytest.mark.parametrize("header", ["Location: http://[\xff", "Location: http://\xff\xff:x/"])
 @pytest.mark.parametrize("path", ["blobs/" + str(DIGEST), "manifests/v1", "tags/list"])
-async def test_a_redirect_that_is_no_text_is_503(header: str, path: str) -> None:
+async def test_a_redirect_with_invalid_utf8_is_a_503(header: str, path: str) -> None:
     async with scripted(answering("302 Found", [header, "Content-Length: 0"])) as server, mirror_of(server) as session:
         async with session.get(f"/v2/lib/app/{path}?ns=registry.test") as response:
             assert response.status == 503
             assert (await response.json())["errors"][0]["code"] == "UNAVAILABLE"
 
 
-async def test_a_list_whose_headers_are_no_text_is_passed_on() -> None:
+async def test_a_list_with_invalid_utf8_in_its_headers_is_relayed() -> None:
     headers = [
         "Content-Type: application/json; charset=\xff",
         "OCI-Filters-Applied: \xff",

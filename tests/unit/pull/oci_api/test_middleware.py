@@ -1,4 +1,4 @@
-"""Both faces of the registry are closed to those they are not for."""
+"""The client port and the peer port each reject the clients that they are not for."""
 
 from __future__ import annotations
 
@@ -51,19 +51,19 @@ async def knock(door: LoopbackMiddleware | PeerMacMiddleware, **scope: object) -
 
 
 @pytest.mark.parametrize("host", [b"127.0.0.1:29990", b"localhost:29990", b"LOCALHOST", b"[::1]:29990", b"127.0.0.1"])
-async def test_a_client_of_this_machine_comes_in(host: bytes) -> None:
+async def test_a_client_on_this_machine_is_accepted(host: bytes) -> None:
     assert await knock(LoopbackMiddleware(inside, Refusals()), headers=[(b"host", host)]) == 200
     assert await knock(LoopbackMiddleware(inside, Refusals()), headers=[(b"host", host)], client=("::1", 1)) == 200
 
 
 @pytest.mark.parametrize("host", ["127.0.0.11:29990", "127.1.2.3", "[0:0:0:0:0:0:0:1]:29990"])
-async def test_each_address_that_an_agent_can_listen_on_for_clients_can_be_named(host: str) -> None:
+async def test_every_address_that_the_client_port_can_listen_on_is_a_valid_host(host: str) -> None:
     read_loopback(host.removesuffix(":29990").strip("[]"))
     assert await knock(LoopbackMiddleware(inside, Refusals()), headers=[(b"host", host.encode())]) == 200
 
 
 @pytest.mark.parametrize("client", [("10.0.0.9", 40000), ("fe80::1", 40000), ("::ffff:10.0.0.9", 1), None])
-async def test_a_client_of_another_machine_stays_out(client: tuple[str, int] | None) -> None:
+async def test_a_client_on_another_machine_is_rejected(client: tuple[str, int] | None) -> None:
     refusals = Refusals()
     assert await knock(LoopbackMiddleware(inside, refusals), headers=[(b"host", b"127.0.0.1")], client=client) == 403
     assert refusals == ["address"]
@@ -81,7 +81,7 @@ async def test_a_client_of_another_machine_stays_out(client: tuple[str, int] | N
         [(b"host", b"127.0.0.1"), (b"host", b"attacker.example")],
     ],
 )
-async def test_a_foreign_host_header_stays_out(headers: list[tuple[bytes, bytes]]) -> None:
+async def test_a_foreign_host_header_is_rejected(headers: list[tuple[bytes, bytes]]) -> None:
     refusals = Refusals()
     assert await knock(LoopbackMiddleware(inside, refusals), headers=headers) == 403
     assert refusals == ["host"]
@@ -101,12 +101,12 @@ def peer_middleware(refusals: Refusals) -> PeerMacMiddleware:
 PATH = "/v2/a/blobs/x?ns=registry.test"
 
 
-async def test_a_member_comes_in() -> None:
+async def test_a_member_is_accepted() -> None:
     assert await knock(peer_middleware(Refusals()), headers=signed(PATH)) == 200
     assert await knock(peer_middleware(Refusals()), headers=signed(PATH, part="bytes=5-")) == 200
 
 
-async def test_while_the_secret_changes_members_that_share_one_of_several_come_in() -> None:
+async def test_during_a_rotation_a_member_that_shares_one_of_the_secrets_is_accepted() -> None:
     new = b"n" * 32
     for asker, door in (((new, KEY), (KEY,)), ((KEY,), (new, KEY)), ((new, KEY), (new,)), ((KEY, new), (new, KEY))):
         refusals = Refusals()
@@ -115,7 +115,7 @@ async def test_while_the_secret_changes_members_that_share_one_of_several_come_i
         assert await knock(PeerMacMiddleware(inside, refusals, PeerMac(b"x" * 32), lambda: ME), headers=headers) == 403
 
 
-def test_more_macs_than_a_cluster_has_secrets_are_not_looked_at() -> None:
+def test_macs_beyond_the_number_of_secrets_are_ignored() -> None:
     mac = MAC.sign(ME, "GET", PATH, "")
     assert MAC.verify(",,," + mac, ME, "GET", PATH, "")
     assert not MAC.verify(",,,," + mac, ME, "GET", PATH, "")
@@ -134,13 +134,13 @@ def test_more_macs_than_a_cluster_has_secrets_are_not_looked_at() -> None:
         [(MAC_HEADER.lower().encode(), "é".encode("latin-1"))],
     ],
 )
-async def test_a_mac_for_anything_else_stays_out(headers: object) -> None:
+async def test_a_mac_for_another_request_is_rejected(headers: object) -> None:
     refusals = Refusals()
     assert await knock(peer_middleware(refusals), headers=headers) == 403
     assert refusals == ["mac"]
 
 
-async def test_a_stranger_stays_out() -> None:
+async def test_a_request_without_the_secret_is_rejected() -> None:
     refusals = Refusals()
     assert await knock(peer_middleware(refusals)) == 403
     assert refusals == ["no_mac"]

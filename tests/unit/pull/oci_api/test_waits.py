@@ -1,4 +1,4 @@
-"""Of each answer it is known how long its source was waited for, and how long the client."""
+"""Each response records how long it waited for its source, and how long for its client."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAUSE_S = 0.6
 
 
 class SlowBody:
-    """Gives its bytes as pieces of a kind, with a pause before the second half."""
+    """Sends its bytes as one kind of chunk, with a pause before the second half."""
 
     def __init__(self, kind: str, pause_s: float) -> None:
         self.kind, self.pause_s = kind, pause_s
@@ -74,7 +74,7 @@ class Giving:
 
 
 async def pull(kind: str, source_s: float, client_s: float) -> Entry:
-    """What the journal has of a pull in which the source pauses for so long, and the client."""
+    """The journal's entry for a pull in which the source and the client pause for these times."""
     journal = Journal()
     app = create_registry(Giving(SlowBody(kind, source_s)), journal.face("client", Metrics("").face("client")))
     async with serving(app) as url, asyncio.timeout(20):
@@ -93,7 +93,7 @@ async def pull(kind: str, source_s: float, client_s: float) -> Entry:
 
 
 @pytest.mark.parametrize("kind", ["file", "socket", "bytes"])
-async def test_who_held_an_answer_up_is_known(kind: str) -> None:
+async def test_the_journal_shows_whether_the_source_or_the_client_delayed_a_response(kind: str) -> None:
     slow_source, slow_client = await pull(kind, PAUSE_S, 0), await pull(kind, 0, PAUSE_S)
     assert slow_source.source_s >= PAUSE_S * 0.9
     assert slow_client.duration_s - slow_client.source_s >= PAUSE_S * 0.8
@@ -110,13 +110,13 @@ async def test_who_held_an_answer_up_is_known(kind: str) -> None:
         (0.1, None, "", ""),
     ],
 )
-def test_top_tells_it_of_slow_answers(seconds: float, source_s: float | None, reader: str, told: str) -> None:
+def test_top_shows_the_cause_of_a_slow_response(seconds: float, source_s: float | None, reader: str, told: str) -> None:
     given = {"at": 0, "repository": "r/a", "digest": "sha256:0", "bytes": 8, "source": "peer", "holder": "node-b"}
     entry = given | {"face": "client", "reader": reader, "steps": [], "seconds": seconds, "duration_s": 2.5}
     status = dict.fromkeys(("name", "zone", "cluster", "version", "store"), "")
     status |= {"runtime_answers": None, "uptime_s": 1, "members": {}, "uploads": 0, "upload_slots": 1, "transfers": 0}
     index = {"keys": 0, "pairs": 0, "owners_behind": 0, "lag_seconds": 0}
     view = {"status": status | {"index": index, "client_bytes": {}}, "transfers": {"answers": [], "fetching": []}}
-    if source_s is not None:  # an older agent does not say
+    if source_s is not None:  # an older agent does not report it
         entry["source_s"] = source_s
     assert list(top_lines(view | {"pulls": [entry]}))[-1].endswith(f"from node-b in 2.50 s{told}")

@@ -241,7 +241,7 @@ def test_being_cut_off_is_logged_once_and_can_begin_and_end_at_any_time(caplog: 
         assert await pull_and_settle() == (OLD, False)
         machine.runtime = Result.ANSWERED
         machine.heard.tags.clear()
-        assert await pull_and_settle() == (None, True), "a tag that nobody knows shows it too"
+        assert await pull_and_settle() == (None, True), "a pull of an unknown tag detects it too"
         machine.failure = None
         await asyncio.sleep(RECHECK_S)
         assert not machine.condition.cut_off, "it ends without a pull"
