@@ -191,7 +191,11 @@ class Tags:
                 if not is_caused_by(error, PermissionError):  # no probe may go where the address guard forbids it
                     outages.diagnose(("tag", repository.registry), ask)
                 raise error
-        return await ask()
+        try:
+            return await ask()
+        except asyncio.CancelledError:  # the client's time limit came first, so finish the wait for the next pull
+            outages.diagnose(("tag", repository.registry), ask)
+            raise
 
     async def _despite(self, request: Request, refusal: RefusedError, *, is_anonymous: bool) -> Descriptor:
         """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""

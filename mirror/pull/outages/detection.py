@@ -17,7 +17,7 @@ from mirror.core.registry_state import State
 from mirror.pull.outages.checks import Check
 from mirror.pull.outages.probes import Probe, Probes
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled, needs_retry
-from mirror.pull.outages.waiting import wait_step
+from mirror.pull.outages.waiting import STEP_S, wait_step
 from mirror.upstream.client import RedirectError
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
 from mirror.upstream.endpoints import RuntimeTls
@@ -139,13 +139,13 @@ class Outages:
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
             news = len(pull.failures), pull.check is None, len(pull.probes)
-            if news != judged and is_settled(evidence := self._evidence(pull)):
-                raise self._conclude(pull, evidence)
+            if not (is_trying or pull.check) or (news != judged and is_settled(self._evidence(pull))):
+                raise self._conclude(pull)
             judged = news
             if is_trying and not request and pull.waited_s >= repeat_at_s:
                 request = repeat()
-            pause_s = repeat_at_s - pull.waited_s if is_trying and not request else WAIT_S
-            pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], max(pause_s, PAUSES_S[0]))
+            step_s = PAUSES_S[0] if is_trying and not request else STEP_S
+            pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], wait_s, step_s)
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
         """Whether a direct pull would fail too, for a list or an authorization. These are not repeated."""
@@ -154,8 +154,8 @@ class Outages:
         self._start_check(pull)
         wait_s = min(CHECK_S, self.condition.wait_s(repository.registry))
         while pull.waited_s < wait_s and pull.probes and not is_settled(self._evidence(pull)):
-            pull.waited_s += await wait_step(pull.probes)
-        return decide(self._conclude(pull, self._evidence(pull)).evidence) is Verdict.OUTAGE
+            pull.waited_s += await wait_step(pull.probes, wait_s)
+        return decide(self._conclude(pull).evidence) is Verdict.OUTAGE
 
     def diagnose(self, key: object, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         """Run `work` in the background for its effect on a registry's state, unless it is running for this key."""
@@ -234,9 +234,10 @@ class Outages:
             if not evidence.slow_mirror:
                 self.condition.timed_out(registry, pull.server, Contact.SLOW, pull.waited_s)
             self.diagnose(("slow", registry), lambda: _await_answer(request or repeat(), repeat))
-        return self._conclude(pull, evidence)
+        return self._conclude(pull)
 
-    def _conclude(self, pull: _Pull, evidence: Evidence) -> UnansweredError:
+    def _conclude(self, pull: _Pull) -> UnansweredError:
+        evidence = self._evidence(pull)
         registry, check, is_outage = pull.repository.registry, pull.check, decide(evidence) is Verdict.OUTAGE
         error = pull.error or OutageError(f"{registry} answers the runtime, but has not answered the agent")
         if is_outage and evidence.last is not Outcome.REFUSED:

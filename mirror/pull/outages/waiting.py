@@ -13,20 +13,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STEP_S: Final = 0.1
+STEPS_MIN: Final = 10
 
 
-async def wait_step(tasks: Collection[asyncio.Task[Any]], seconds: float = STEP_S) -> float:
-    """Wait until one of the tasks ends, for `STEP_S` at most. Returns the time that counts as waited.
+async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s: float = STEP_S) -> float:
+    """One step of a wait of `wait_s`, which ends early if one of the tasks ends. Returns the time that it counts as.
 
-    An agent that is short of CPU cannot receive an answer, so a step that ends late counts as two steps at most.
+    An agent that is short of CPU cannot receive an answer, so a step that ends late counts only up to a limit.
     """
-    loop, step_s = asyncio.get_running_loop(), min(seconds, STEP_S)
-    before = loop.time()
-    if tasks:
-        await asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED)
-    else:
-        await asyncio.sleep(step_s)
-    return min(loop.time() - before, 2 * STEP_S)
+    before = asyncio.get_running_loop().time()
+    await (asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED) if tasks else asyncio.sleep(step_s))
+    return min(asyncio.get_running_loop().time() - before, max(wait_s / STEPS_MIN, 2 * STEP_S))
 
 
 class SharedRequests(Generic[T]):

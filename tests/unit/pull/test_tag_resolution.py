@@ -175,7 +175,7 @@ def test_time_without_cpu_does_not_count_towards_the_wait() -> None:
         stage.knows(Known(OLD, 1))
         stage.upstream.going_on.clear()
         resolving = asyncio.create_task(meaning(stage.tags()))
-        for _ in range(30):  # the request takes this many loop iterations, and each is a second late
+        for _ in range(22):  # the request takes this many loop iterations, and each is a second late
             loop.jump(1)
             await asyncio.sleep(0)
         stage.upstream.going_on.set()

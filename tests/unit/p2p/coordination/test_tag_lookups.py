@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from mirror.core.content.source import Content, Request
-from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.errors import OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.p2p.coordination import SharedTags
 from mirror.p2p.coordination.claims import YOUNG_S
@@ -132,15 +132,17 @@ def test_for_a_known_tag_a_node_asks_itself_when_its_leader_is_slow() -> None:
     play(Registry(answer_s=9), scene)
 
 
-def test_the_failures_of_other_nodes_decide_nothing() -> None:
+@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize("failure", [UnavailableError("refused"), OverQuotaError("429", 60)])
+def test_the_failures_of_other_nodes_decide_nothing(failure, is_known) -> None:
     async def scene(zone: Zone) -> None:
-        zone.is_known = True
+        zone.is_known = is_known
         for name in NAMES[:2]:
             assert isinstance((await zone.ask(name))[0], UnavailableError)
         zone.registry.failure = None
         assert (await zone.ask(NAMES[2]))[0] == MEANT
 
-    play(Registry(failure=UnavailableError("refused")), scene)
+    play(Registry(failure=failure), scene)
 
 
 def test_another_node_asks_if_the_leader_does_not_renew() -> None:

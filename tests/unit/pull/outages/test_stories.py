@@ -60,6 +60,17 @@ def test_silence_costs_the_long_wait_once_and_again_after_an_answer_or_a_quiet_t
     play(scene)
 
 
+def test_a_pull_that_is_cancelled_in_a_black_hole_still_shortens_the_wait_of_later_ones() -> None:
+    async def scene(world: World) -> None:
+        world.fails("dropped")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(world.pull(), WAIT_S - 1)
+        await asyncio.sleep(WAIT_S + 1)
+        assert (await world.pull(), round(world.took_s)) == (OLD, SHORT_WAIT_S)
+
+    play(scene)
+
+
 def test_a_slow_answer_right_after_a_black_hole_is_waited_for() -> None:
     async def scene(world: World) -> None:
         world.fails("dropped")
