@@ -1,17 +1,19 @@
 """One part of a registry fails, for everyone or only for agents, on the ordinary cluster.
 
-If a direct pull works, the mirror gives the same digest. If it fails and a node has the image, the first pull works.
+If a direct pull works, the mirror gives the same digest. If it fails and a node has the image, the first pull works;
+if the token server fails, the second one does.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import product
 
 import pytest
 
 from mirror.pull.policy import TAG_MOMENT_S
+from mirror.upstream.health import WAIT_S
 from tests.integration.ordinary import NO_MIRROR, ordinary_cluster
 from tests.lab import PullError
 from tests.lab.failing_server import FAILURES
@@ -43,6 +45,13 @@ class Scenes:
         assert self.image.pinned in await node.images(), self.agent.process.log()[-3000:]
         await node.remove(self.image.name)
 
+    async def pull_twice(self) -> None:
+        """The agent tests a token server only now and then, so the first pull of its outage may fail."""
+        with suppress(PullError, TimeoutError):
+            await asyncio.wait_for(self.agent.node.pull(self.image.name), WAIT_S + 5)
+        await asyncio.sleep(1.1 * TAG_MOMENT_S)
+        await self.pull()
+
     async def look_for_signatures(self, client: str) -> list[str]:
         """The statuses of the requests that Docker 29 sends for an attestation: the list, and the tag in its place."""
         curl = ("curl", "--silent", "--output", "/dev/null", "--write-out", "%{http_code}", "--user-agent", client)
@@ -64,7 +73,7 @@ class Scenes:
                 await asyncio.wait_for(self.direct.pull(self.image.name), 5)
 
         async with getattr(self.registry, part).failing(failure):
-            await asyncio.gather(self.pull(), pull_directly())
+            await asyncio.gather(self.pull_twice() if part == "tokens" else self.pull(), pull_directly())
             await self.pull()
         await asyncio.sleep(TAG_MOMENT_S)
         await self.recover()
@@ -98,6 +107,7 @@ async def test_only_what_fails_the_runtime_is_an_outage_and_a_refusal_needs_a_ru
 
         assert await scenes.look_for_signatures(DOCKER_29) == ["401", "401"]
         async with registry.tokens.failing(503):
+            await asyncio.sleep(1.1 * TAG_MOMENT_S)  # no token has followed those challenges
             assert await scenes.look_for_signatures(DOCKER_29) == ["401", "404"]
             # podman gets the index too, although no node holds its other platforms.
             await agent.node.run("curl", "--fail", "http://127.0.0.1:29990/v2/registry.test/team/app/manifests/v1")
