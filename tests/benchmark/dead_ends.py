@@ -1,12 +1,14 @@
-"""Dead ends: how much longer a pull takes through the mirror when something on its way does not answer.
+"""Measures how much longer a pull takes through the mirror when something on its path does not respond.
 
     python -m tests.benchmark.dead_ends [--rounds N] [SITUATION ...]
 
-Three agents, each in a network namespace of its own. Two have some images, a third pulls them one after the other: one
-while all is well, then, when something broke, a first one and three more. Baseline: the same client, which behaves as a
-runtime does (`tests.benchmark.herd_client`), asks the registry itself for the same image just before and just after. An
-image has 12 small layers. Figures are medians of all rounds. The pull while all was well is the control: what the
-machine's other work adds is in that as well. Needs root and the lab's tools.
+Three agents run, each in its own network namespace. Two have some images, and the third pulls them one after another:
+one before the fault, a first one after it, and three more. The client behaves like a runtime
+(`tests.benchmark.herd_client`). As the baseline, it pulls the same image directly from the registry just before and
+just after.
+
+An image has 12 small layers. Figures are medians of all rounds. The pull before the fault is the control, since it also
+includes the effect of the machine's other work. Needs root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from tests.lab.process import run
 
 LAYERS = [100_000] * 12
 FIRST_S_MAX = 1.0
-"""How much longer the pull may take that meets the dead end first."""
+"""The budget for the extra time of the first pull after the fault."""
 NEXT_S_MAX = 0.2
-"""The same for the pulls after it."""
+"""The budget for the extra time of the later pulls."""
 SETTLE_S = YOUNG_S + 0.5
-"""Agents that have just started look first whether others lead, which has nothing to do with dead ends."""
+"""Agents that have just started first check for an existing leader, a delay that this benchmark must exclude."""
 LARGE_PACKET_BYTES = 1000
 SLOW = "1600kbit"
 """200 kB/s."""
@@ -44,7 +46,7 @@ DNS = "127.0.0.53"
 
 @dataclass
 class Scene:
-    """The agents of one situation. `one` is the only holder where there is one, `taker` pulls."""
+    """The agents of one situation. `taker` pulls. If there is only one holder, it is `one`."""
 
     lab: Lab
     one: Agent
@@ -57,12 +59,12 @@ class Scene:
 
 
 async def drop(node: Node, *packets: str) -> None:
-    """Let a node lose these packets of those that come to it."""
+    """Drop the node's incoming packets that match these iptables arguments."""
     await node.run("iptables", "-A", "INPUT", *packets, "-j", "DROP")
 
 
 async def nothing(_: Scene) -> None:
-    """All is well."""
+    """Inject no fault."""
 
 
 async def lose_power(scene: Scene) -> None:
@@ -81,14 +83,14 @@ def block(port: int) -> Callable[[Scene], Awaitable[None]]:
     return firewall
 
 
-async def part_one_way(scene: Scene) -> None:
-    """The one that pulls reaches nobody; the others still reach it."""
+async def partition_one_way(scene: Scene) -> None:
+    """Block connections from the pulling node to the others. They can still connect to it."""
     for agent in (scene.one, scene.two):
         await drop(agent.node, "-p", "tcp", "-s", scene.taker.node.address, "--dport", "29991:29993")
 
 
 async def lose_large_packets(scene: Scene) -> None:
-    """Between nodes; the way to the registry is right."""
+    """Drop large packets between nodes, but not those from the registry."""
     size = ("-m", "length", "--length", f"{LARGE_PACKET_BYTES}:")
     for agent in scene.agents:
         await drop(agent.node, "-i", "eth0", "!", "-s", scene.lab.gateway, *size)
@@ -99,12 +101,12 @@ def limit(rate: str) -> tuple[str, ...]:
 
 
 async def slow_link(scene: Scene) -> None:
-    """All that comes to the node that pulls comes slowly, gossip too."""
+    """Slow down all traffic to the pulling node, including gossip."""
     await run("tc", "qdisc", "add", "dev", scene.taker.node.link, *limit(SLOW))
 
 
 async def slow_registry(scene: Scene) -> None:
-    """Only what comes from the registry."""
+    """Slow down only the traffic from the registry to the pulling node."""
     link = scene.taker.node.link
     await run("tc", "qdisc", "add", "dev", link, "root", "handle", "1:", "htb")
     await run("tc", "class", "add", "dev", link, "parent", "1:", "classid", "1:1", "htb", "rate", "10gbit")
@@ -114,11 +116,11 @@ async def slow_registry(scene: Scene) -> None:
 
 
 async def slow_holder(scene: Scene) -> None:
-    """What it sends trickles."""
+    """Limit the holder's uplink to a trickle."""
     await scene.one.node.run("tc", "qdisc", "add", "dev", "eth0", *limit(NEXT_TO_NOTHING))
 
 
-async def mend(scene: Scene) -> None:
+async def repair(scene: Scene) -> None:
     for agent in scene.agents:
         await agent.process.kill()
         await run("ip", "link", "set", agent.node.link, "up")
@@ -131,8 +133,10 @@ async def mend(scene: Scene) -> None:
 
 @dataclass(frozen=True)
 class Situation:
-    """`holders` of the agents have the images. With `named` the registry's name is looked up in a DNS that is mute from
-    the beginning."""
+    """One fault scenario, in which `holders` of the agents have the images.
+
+    With `named`, the agents look up the registry's name at a DNS server that never responds.
+    """
 
     name: str
     happens: Callable[[Scene], Awaitable[None]]
@@ -148,7 +152,7 @@ SITUATIONS = (
     Situation("peer-port-blocked", block(29991)),
     Situation("publish-port-blocked", block(29992)),
     Situation("router-port-blocked", block(29993)),
-    Situation("one-way", part_one_way),
+    Situation("one-way", partition_one_way),
     Situation("large-packets-lost", lose_large_packets),
     Situation("slow-holder", slow_holder, holders=1),
     Situation("dns-silent", nothing, holders=0, named=True),
@@ -158,7 +162,7 @@ SITUATIONS = (
 
 
 async def pull(node: Node, mirror: str, registry: Registry, image: Image) -> float:
-    """How long an image takes through a mirror, which may be the registry itself."""
+    """Return the seconds that a pull takes from the URL `mirror`, which may be the registry itself."""
     repository, _, tag = image.name.partition("/")[2].partition(":")
     client = (sys.executable, "-m", "tests.benchmark.herd_client", mirror, registry.name, repository, tag, "0")
     environment = {"PYTHONPATH": str(ROOT), "HERD_REGISTRY": registry.url}
@@ -166,7 +170,9 @@ async def pull(node: Node, mirror: str, registry: Registry, image: Image) -> flo
 
 
 def agent(node: Node, seeds: str, registry: Registry, *, keeps: bool, named: bool) -> Agent:
-    """One that `keeps` has what its client pulled; the other has nothing of its own, as a runtime has what is new."""
+    """Create an agent. With `keeps` it stores what its client pulls. Otherwise it stores nothing, as under a
+    runtime.
+    """
     layout = node.directory / ("kept" if keeps else "passed")
     extra = ["--store", "oci-layout", "--layout-dir", str(layout), "--layout-bytes-max", "1G" if keeps else "0"]
     if not named:
@@ -181,7 +187,7 @@ def agent(node: Node, seeds: str, registry: Registry, *, keeps: bool, named: boo
 
 @dataclass(frozen=True)
 class Longer:
-    """By how many seconds each pull took longer: `well` before something broke, the `first` after it, the `next`."""
+    """The extra seconds of each pull: `well` before the fault, the `first` after it, and the `next` ones."""
 
     well: list[float]
     first: float
@@ -189,7 +195,7 @@ class Longer:
 
 
 async def measure(lab: Lab, registry: Registry, images: list[Image], situation: Situation) -> Longer:
-    """One round, with agents that have just started."""
+    """Run one round, with newly started agents."""
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in lab.nodes)
     one, two, taker = lab.nodes
     scene = Scene(
@@ -214,7 +220,7 @@ async def measure(lab: Lab, registry: Registry, images: list[Image], situation: 
             longer.append(through - (after if number == breaks else (before + after) / 2))
         return Longer(longer[:breaks], longer[breaks], longer[breaks + 1 :])
     finally:
-        await mend(scene)
+        await repair(scene)
 
 
 async def main(situations: list[Situation], rounds: int) -> None:

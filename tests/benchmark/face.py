@@ -1,8 +1,8 @@
-"""The product's client face as a process of its own, for the benchmarks to measure.
+"""Runs only the agent's client listener as a process, for benchmarks to measure.
 
     python -m tests.benchmark.face PORT LAYOUT [PEER_URL]
 
-Answers from the image layout in the directory; with a peer's URL everything comes from that peer, and is not kept.
+It serves from the image layout in LAYOUT. With a peer's URL it relays everything from that peer and stores nothing.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.herds import Listed, lone_herd, nobody_says
 
 
 class Nothing:
-    """A store that has nothing and keeps nothing, as containerd's keeps nothing; and an upstream that has nothing."""
+    """An empty source. It serves as the upstream, and as a store that keeps nothing, like containerd's."""
 
     async def resolve(self, request: Request) -> Descriptor:
         """Raises `NotFoundError`."""
@@ -48,25 +48,25 @@ class Nothing:
         raise NotFoundError("nothing here")
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """An empty listing."""
+        """Yield one empty listing."""
         yield []
 
     keeps = False
     answering_since = None
 
     async def ingest(self, request: Request, size: int) -> Ingest | None:
-        """None."""
+        """Decline to store the object."""
         return None
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
-        """None."""
+        """Report no origins."""
         return frozenset()
 
     async def referring(self, subject: Digest) -> dict[Digest, bytes]:
         return {}
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 async def main(port: int, layout: Path, *peers_urls: str) -> None:

@@ -1,5 +1,7 @@
-"""What a benchmark prints: each figure beside its budget. A figure over its budget is shown as such, and no error:
-the machine may be slow or busy."""
+"""Prints a benchmark's figures next to their budgets.
+
+A figure over its budget is marked, but is not an error, because the machine may be slow or busy.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,16 @@
-"""The first pull of a new image in a cluster at rest: how much longer it takes through the mirror.
+"""Measures how much longer the first pull of a new image takes through the mirror, in an idle cluster.
 
     python -m tests.benchmark.first_pull [--pulls N] [--away-ms N] [--registry-ms N] [--without fetches]
         [--containerd]
 
-Four agents, each in a network namespace of its own; one after the other pulls an image of 12 small layers that nobody
-has. Baseline: the same client asks the registry itself for the same image right after that. With `--away-ms` each
-question to a coordinator takes longer, as between zones; with `--registry-ms` each answer of the registry. With
-`--without` four more agents, which fetch nothing before a client asks, pull in turns with the others. With
-`--containerd` real runtimes pull and unpack, and the baseline is as many nodes without an agent. As many more
-pull through an nginx that only passes requests on, which shows what any proxy costs. Needs root and the lab's tools.
+Four agents, each in its own network namespace, take turns pulling an image of 12 small layers that no node has. As the
+baseline, the same client then pulls the same image directly from the registry.
+
+`--away-ms` delays each request to a coordinator, as between zones. `--registry-ms` delays each response of the
+registry. `--without` adds four agents that fetch nothing before a client asks, and they alternate with the others.
+
+With `--containerd` real runtimes pull and unpack, and the baseline is four nodes without an agent. Four more pull
+through a plain nginx proxy, which shows what any proxy costs. Needs root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from tests.lab import Lab, Node, Registry
 
 AGENTS = 4
 SETTLE_S = 0.4
-"""Between two pulls, so that what agents do after one does not hold up the next."""
+"""The pause between two pulls, so that the agents' work after one does not delay the next."""
 PROXY = """
 daemon off; user root; pid {directory}/nginx.pid; events {{}}
 http {{
@@ -61,7 +63,7 @@ claims.Claims._ask = ask_late
 
 
 def changed(directory: Path, away_s: float, fetches: int = AHEAD) -> Path:
-    """The packages, with other values from the start of Python on."""
+    """Return a directory with the packages and a sitecustomize.py that patches them when Python starts."""
     directory.mkdir()
     for name in ("gossip", "mirror"):
         (directory / name).symlink_to(ROOT / name)
@@ -70,7 +72,7 @@ def changed(directory: Path, away_s: float, fetches: int = AHEAD) -> Path:
 
 
 async def cluster(lab: Lab, registry: Registry, code: Path) -> list[Node]:
-    """Nodes with agents that keep nothing themselves, as where a runtime has what is new."""
+    """Start nodes whose agents store nothing themselves, as when a runtime stores the pulled images."""
     nodes = await lab.add_machines(AGENTS)
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
     store = ("--store", "oci-layout", "--layout-bytes-max", "0", "--layout-dir")
@@ -81,7 +83,7 @@ async def cluster(lab: Lab, registry: Registry, code: Path) -> list[Node]:
 
 
 async def start_proxy(node: Node, registry: Registry) -> None:
-    """An nginx in the place of the node's agent."""
+    """Start an nginx in place of the node's agent."""
     configuration = node.directory / "nginx.conf"
     configuration.write_text(PROXY.format(directory=node.directory, registry=registry.address, port=CLIENT_PORT))
     await node.process("nginx", ["nginx", "-c", configuration, "-e", "stderr"]).start()

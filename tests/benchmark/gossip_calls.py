@@ -1,10 +1,10 @@
-"""How long one call of a replica holds the event loop when everything is as large as it may be.
+"""Measures how long one call to a gossip replica blocks the event loop when everything is at its size limit.
 
     python -m tests.benchmark.gossip_calls [--members N] [--keys N]
 
-Calls of the kinds that take longest, in a cluster of 10,000 members and with an owner of 65,536 keys: the best of some
-rounds, in the CPU time of the thread, so that what else the machine does counts less. The first figure tells how fast
-the machine is.
+It times the slowest kinds of calls, in a cluster of 10,000 members and for an owner of 65,536 keys. Each figure is the
+best of several rounds, in the thread's CPU time, which reduces the effect of the machine's other work. The first figure
+shows how fast the machine is.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def main(members: int, keys: int) -> None:
 
 
 def of_an_owner(keys: list[bytes]) -> None:
-    """What an owner of many keys costs those who hold its set."""
+    """Measure what an owner of many keys costs the replicas of its set."""
     print(f"an owner of {len(keys)} keys")
     adds = tuple(enumerate(sorted(keys), 1))
     own = holding(keys)
@@ -98,7 +98,7 @@ def of_an_owner(keys: list[bytes]) -> None:
 
 
 def changes_of(adds: tuple[tuple[int, bytes], ...]) -> None:
-    """What those who hold the owner's set do when it changes much at once."""
+    """Measure how long a replica takes to apply a large change to the owner's set."""
     version = len(adds)
     for count in (0, 10):
         applied(f"it restarts with {count} keys", adds, Snapshot("owner", Epoch(2, 1), count, adds[:count]))
@@ -111,7 +111,7 @@ def changes_of(adds: tuple[tuple[int, bytes], ...]) -> None:
 
 
 def of_many_members(count: int) -> None:
-    """What many members cost one."""
+    """Measure what a large membership costs one replica."""
     print(f"{count} members")
     replica, others = cluster(count)
     names = [member.name for member in others]
@@ -157,7 +157,7 @@ EARLY_VERSIONS = 4
 
 
 def of_a_newcomer(count: int) -> None:
-    """What the changes of many cost one who holds none of their sets, so that each change comes too early."""
+    """Measure a new replica that has no sets yet, so that every change arrives before the version it builds on."""
     print(f"a newcomer among {count} members")
     lives, others = [acquainted(count)[0] for _ in range(LIVES)], acquainted(count)[1]
     for version in range(2, 2 + EARLY_VERSIONS):
@@ -166,12 +166,12 @@ def of_a_newcomer(count: int) -> None:
 
 
 def early(member: Member, version: int) -> Interval:
-    """A change for those who hold the version before it."""
+    """Return a change that applies on top of the previous version."""
     return Interval(member.name, member.epoch, version - 1, version, ((version, b"key"),), ())
 
 
 def holding(keys: list[bytes]) -> ORSet:
-    """An owner that has these keys, before it starts."""
+    """Return the set of an owner that has these keys and has not started yet."""
     own = ORSet("owner", EPOCH, lambda _key: None)
     for key in keys:
         own.add(key)
@@ -179,20 +179,20 @@ def holding(keys: list[bytes]) -> ORSet:
 
 
 def filled(adds: tuple[tuple[int, bytes], ...]) -> ORSet:
-    """A replica of a set, of the epoch before."""
+    """Return a replica that holds the owner's set in the old epoch."""
     held = ORSet("me", EPOCH, lambda _key: None)
     held.apply(Snapshot("owner", EPOCH, len(adds), adds))
     return held
 
 
 def applied(what: str, adds: tuple[tuple[int, bytes], ...], delta: Delta) -> None:
-    """Print how long it takes to apply a delta to the set that these are, or to find that it would take long."""
+    """Print how long it takes to apply a delta to the set `adds`, or to find that it would take too long."""
     held = iter([filled(adds) for _ in range(ROUNDS)])
     shown(what, lambda: next(held).apply(delta), lambda result: result in {Outcome.APPLIED, Outcome.LONG})
 
 
 def cluster(count: int) -> tuple[Replica, list[Member]]:
-    """One that knows so many, each of whom holds a key, and them."""
+    """Return a replica in a cluster of `count` members that each hold one key, and the other members."""
     replica, others = acquainted(count)
     for member in others:
         hear(replica, member, Deltas((Snapshot(member.name, member.epoch, 1, ((1, b"key"),)),)), 0.5)
@@ -202,7 +202,7 @@ def cluster(count: int) -> tuple[Replica, list[Member]]:
 
 
 def acquainted(count: int) -> tuple[Replica, list[Member]]:
-    """One that knows so many, and has none of their sets; and them."""
+    """Return a replica that knows a cluster of `count` members but none of their sets, and the other members."""
     rng = random.Random(2)
     replica = Replica(Config("me"), counter=0, rng=rng, counters=Counters())
     replica.start(0.0)
@@ -213,7 +213,7 @@ def acquainted(count: int) -> tuple[Replica, list[Member]]:
 
 
 def differing(replica: Replica, other: Member, now: float) -> Versions:
-    """Let one compare its state with another's that has nothing in common with it; what it asks."""
+    """Make a replica compare its state with a completely different one, and return the request that it sends."""
     replica._anti_entropy.incoming = None
     replica._anti_entropy._asked[other.name] = now + 1.0
     [asked] = [
@@ -239,7 +239,7 @@ def batches(members: list[Member]) -> list[list[Member]]:
 
 
 def shown(what: str, call: Callable[[], object], sound: Callable[[object], bool] = lambda _: True) -> None:
-    """Print the best of some rounds of a call, whose result must be `sound`."""
+    """Print the best time of several rounds of a call. Its result must satisfy `sound`."""
     times = []
     for _ in range(ROUNDS):
         started = time.thread_time()
@@ -252,7 +252,7 @@ def shown(what: str, call: Callable[[], object], sound: Callable[[object], bool]
 def in_steps(
     what: str, call: Callable[[], Generator[None, None, T] | None], sound: Callable[[T], bool] = lambda _: True
 ) -> None:
-    """Print the longest step of a call that is done in steps, and all of them, each at the best of some rounds."""
+    """Print the longest step and the total time of a stepwise call, each as the best of several rounds."""
     rounds = []
     for _ in range(ROUNDS):
         steps = call()
@@ -273,7 +273,7 @@ def in_steps(
 
 
 def heard(what: str, lives: list[Replica], source: Member, messages: Sequence[Message], now: float) -> None:
-    """Print the longest of some messages that a replica hears, each at the best of some lives that are the same."""
+    """Print the time of the slowest message. Each message's time is the best among the identical replicas `lives`."""
     times = [
         min(timed(lambda life=life, message=message: hear(life, source, message, now)) for life in lives)  # type: ignore[misc]
         for message in messages
@@ -282,7 +282,7 @@ def heard(what: str, lives: list[Replica], source: Member, messages: Sequence[Me
 
 
 def through_time(what: str, lives: list[Replica], since: float, until: float) -> None:
-    """Print the longest tick of a replica from one time to another, at the best of some lives that are the same."""
+    """Print the longest tick between two times. Each tick's time is the best among the identical replicas `lives`."""
     rounds = []
     for replica in lives:
         now, times = since, list[float]()

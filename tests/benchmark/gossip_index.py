@@ -1,9 +1,10 @@
-"""What the index costs: memory for a pair, and the time of a lookup, of a change, and of a member that goes.
+"""Measures gossip's index: the memory per (key, holder) pair, and the time of a lookup, a change and a member's
+removal.
 
     python -m tests.benchmark.gossip_index [--members N] [--keys-per-member N] [--keys N]
 
-Each member holds a sample of the keys whose popularity falls as in Zipf's law, so some keys have a thousand holders
-and most a few. Times are of single calls, taken one by one with a clock that itself costs about 0.05 us.
+Each member holds a sample of the keys, whose popularity follows Zipf's law. So some keys have a thousand holders, and
+most have a few. Each call is timed separately, with a clock that itself costs about 0.05 us.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 KEY_BYTES = 33
-"""As the mirror's: an algorithm and a sha256 digest."""
+"""The size of the mirror's keys: an algorithm byte and a sha256 digest."""
 LOOKUPS = 100_000
 CHANGES = 20_000
 PURGES = 100
@@ -41,7 +42,7 @@ def main(members: int, keys_per_member: int, distinct: int) -> None:
     gc.collect()
     before = memory_bytes()
     held = ORSet("me", Epoch(1, 1), lambda _key: None)
-    # Each snapshot has bytes objects of its own, as one that was decoded has.
+    # Each snapshot has its own bytes objects, like one that was decoded.
     snapshots = (snapshot(name_of(number), [bytes(bytearray(keys[i])) for i in s]) for number, s in enumerate(shares))
     filling = timed(lambda delta: assert_applied(held, delta), snapshots)
     gc.collect()
@@ -69,7 +70,7 @@ def main(members: int, keys_per_member: int, distinct: int) -> None:
 
 
 def change(held: ORSet, rng: random.Random, members: int) -> None:
-    """One fresh addition each time, of a key that nobody has and of one that others have; the same delta again."""
+    """Time single additions, of a new key and of a key that other members hold, and the repetition of each delta."""
     known = [key for _, key in held.elements(name_of(0))]
     for what in ("new", "known"):
         times: list[float] = []
@@ -89,10 +90,10 @@ def change(held: ORSet, rng: random.Random, members: int) -> None:
 
 
 def sample(rng: random.Random, distinct: int, count: int) -> list[int]:
-    """Distinct key numbers, low ones far more often."""
+    """Draw `count` distinct key numbers, low ones far more often."""
     chosen: dict[int, None] = {}
     while len(chosen) < count:
-        # The inverse of Zipf's distribution function with exponent 1, near enough.
+        # An approximate inverse of Zipf's distribution function with exponent 1.
         chosen[int(distinct ** rng.random()) - 1] = None
     return list(chosen)
 

@@ -1,15 +1,15 @@
-"""A node joins a cluster of a million pairs over real sockets: how long it takes, how many bytes, how it stalls.
+"""Measures a join into a cluster of a million pairs over real sockets: its time, its bytes and its event loop stalls.
 
     python -m tests.benchmark.gossip_join [--members N] [--keys-per-member N] [--keys N]
 
-Another process holds what such a cluster knows: the records and sets of its members, which it was fed and which are
-not there themselves. The node that is measured joins through it, with CURVE. In a real cluster it would compare its
-state with the first neighbour that it hears; here the holder is the only one who is there, so it is told to take that.
+A second process, the holder, is fed the member records and sets of such a cluster. The members themselves do not run.
+The measured node joins through the holder, with CURVE. In a real cluster it would compare its state with the first
+neighbour that it hears from. Here only the holder runs, so the node is told to use it.
 
-The loop's stalls are how much later than asked a sleep of a millisecond ends; beside those while joining stand those of
-the same process and machine when idle. On a busy machine they are mostly waits for a core, so the CPU time of the
-loop's thread in each of these sleeps is shown too: more than that the code does not hold the loop. What was there
-before is kept out of garbage collections, as the agent does it.
+A stall is how late a sleep of one millisecond ends. Stalls are shown while joining and while the same process is idle.
+On a busy machine they are mostly waits for a core, so the CPU time of the loop's thread in each sleep is shown too, as
+an upper bound on how long the code blocks the loop. Objects from before the join are excluded from garbage collection,
+as in the agent.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ async def join(ports: list[int], pairs: int) -> None:
 
 
 async def hold(publish_port: int, router_port: int, members: int, keys_per_member: int, distinct: int) -> None:
-    """Be the node that knows everything; at the end of the input tell how the loop stalled."""
+    """Run the holder. When stdin closes, print how its event loop stalled."""
     config = Config(name="holder", publish_port=publish_port, router_port=router_port, secret=SECRET)
     async with Node(config) as node:
         await feed(node, members, keys_per_member, distinct)
@@ -114,9 +114,9 @@ async def hold(publish_port: int, router_port: int, members: int, keys_per_membe
 
 
 async def feed(node: Node, members: int, keys_per_member: int, distinct: int) -> None:
-    """Let a node receive records and snapshots; what it would send on has no receiver."""
+    """Feed member records and snapshots to a node. The messages that it would forward are discarded."""
     rng = random.Random(1)
-    keys = [b"\x01" + rng.randbytes(KEY_BYTES - 1) for _ in range(distinct)]  # as those of content are
+    keys = [b"\x01" + rng.randbytes(KEY_BYTES - 1) for _ in range(distinct)]  # like the mirror's content keys
     feeder = Sender("feeder", EPOCH)
     for number in range(members):
         member = Member(f"member{number:04}", EPOCH, "127.0.0.1", NOBODY_PORT, NOBODY_PORT)
@@ -134,7 +134,7 @@ class Stalls:
     busy_ms: list[float] = field(default_factory=list)
 
     def figures(self) -> dict[str, list[float]]:
-        """By what is measured: the 99th percentile, and the longest."""
+        """Return the 99th percentile and the maximum of each measurement."""
         measured = {"stalls": self.late_ms, "CPU time of the loop in a stall": self.busy_ms}
         return {name: [quantile(values, 0.99), max(values)] for name, values in measured.items()}
 
@@ -147,7 +147,7 @@ def show(what: str, figures: dict[str, list[float]]) -> None:
 
 @asynccontextmanager
 async def stalls() -> AsyncIterator[Stalls]:
-    """Collect how late the loop is, again and again."""
+    """Measure the event loop's stalls for the duration of the block."""
     measured = Stalls()
 
     async def probe() -> None:

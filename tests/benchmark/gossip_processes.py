@@ -1,17 +1,16 @@
-"""A gossip cluster of real processes on this machine's loopback, with CURVE: how soon they find together after what.
+"""Measures how fast a gossip cluster of real processes converges after each kind of event, on loopback with CURVE.
 
     python -m tests.benchmark.gossip_processes [--nodes N] [--keys N] [--victims N]
 
-Starts the nodes, adds keys, leaves them idle for a while, kills some with SIGKILL, starts these again, freezes some
-with SIGSTOP and lets them go on, and at last kills and starts all of them, first at once and then one after another.
-After each step it waits until all running nodes see each other, nobody else, and the same keys; asking all of them
-takes a part of the time that is shown. Of a restart of all, the five seconds are for killing and forking the processes;
-after the last fork they have as long again to find together.
+It starts the nodes, adds keys, leaves them idle, kills some with SIGKILL, restarts those, and freezes and resumes some
+with SIGSTOP. Finally it kills and restarts all of them, first at once and then one after another. After each step it
+waits until all running nodes see exactly each other and the same keys. Polling them takes part of the time shown. A
+restart of all nodes has five seconds for killing and forking, and five more to converge after the last fork.
 
-The processes are forked by one that has imported everything: on a machine with fewer cores than nodes the start of the
-interpreters would take far longer than what is measured. So does what nodes compute while they join, 0.2 to 0.4 seconds
-each; what that takes at least is shown apart, and on a machine of its own a node needs no longer than its own part.
-Takes about two minutes; gives up after six.
+The processes are forked from one that has imported everything. With fewer cores than nodes, starting interpreters would
+otherwise take far longer than what is measured. The same is true of the 0.2 to 0.4 seconds of CPU that each node uses
+to join, so the minimum time for that is shown separately. On its own machine a node needs only its own share. The run
+takes about two minutes, and gives up after six.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ IDLE_S = 10.0
 FREEZE_S = 15.0
 RESTART_S = 5.0
 PACED_S = 4.5
-"""All are started again, evenly spread over so long, which leaves the last ones a moment."""
+"""The time over which the one-by-one restarts are spread. It leaves the last nodes a moment to start."""
 MEET_S = 5.0
 FRESH = 10
 """Keys that each node adds in the second step."""
@@ -46,8 +45,8 @@ FRESH = 10
 async def main(nodes: int, keys: int, victims: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         async with asyncio.timeout(RUN_S_MAX), Processes.of(nodes, keys, Path(directory)) as cluster:
-            everybody = cluster.members
-            chosen, rest = everybody[:victims], everybody[victims:]
+            all_members = cluster.members
+            chosen, rest = all_members[:victims], all_members[victims:]
             print(f"{nodes} processes, {keys} keys each", flush=True)
 
             # The fork server itself takes a moment to start.
@@ -56,25 +55,25 @@ async def main(nodes: int, keys: int, victims: int) -> None:
             await chosen[0].stop(signal.SIGKILL)
 
             started = time.monotonic()
-            await cluster.start(everybody)
-            joined_s = await since(started, cluster, everybody)
+            await cluster.start(all_members)
+            joined_s = await since(started, cluster, all_members)
             figure("all started at once, joined", joined_s, "s", MEET_S)
-            spent(everybody)
+            spent(all_members)
 
             started = time.monotonic()
-            for number, member in enumerate(everybody):
+            for number, member in enumerate(all_members):
                 for fresh in range(FRESH):
                     member.add(f"fresh{number}.{fresh}")
-            figure(f"{nodes * FRESH} keys added at once, known to all", await since(started, cluster, everybody), "s")
+            figure(f"{nodes * FRESH} keys added at once, known to all", await since(started, cluster, all_members), "s")
 
-            await idle(everybody)
+            await idle(all_members)
 
             started = time.monotonic()
             await cluster.stop(chosen, signal.SIGKILL)
             figure(f"{victims} killed, gone everywhere", await since(started, cluster, rest), "s", 10)
             started = time.monotonic()
             await cluster.start(chosen)
-            figure("the same started again, known everywhere", await since(started, cluster, everybody), "s", MEET_S)
+            figure("the same started again, known everywhere", await since(started, cluster, all_members), "s", MEET_S)
 
             started = time.monotonic()
             for member in chosen:
@@ -84,42 +83,42 @@ async def main(nodes: int, keys: int, victims: int) -> None:
             started = time.monotonic()
             for member in chosen:
                 member.thaw()
-            figure("the same going on, known everywhere", await since(started, cluster, everybody), "s", MEET_S)
+            figure("the same going on, known everywhere", await since(started, cluster, all_members), "s", MEET_S)
 
             started = time.monotonic()
-            await cluster.stop(everybody, signal.SIGKILL)
-            await cluster.start(everybody)
+            await cluster.stop(all_members, signal.SIGKILL)
+            await cluster.start(all_members)
             begun = time.monotonic()
             figure("all killed and begun again at once, in", begun - started, "s", RESTART_S)
-            figure("the same, known everywhere after another", await since(begun, cluster, everybody), "s", MEET_S)
-            spent(everybody)
+            figure("the same, known everywhere after another", await since(begun, cluster, all_members), "s", MEET_S)
+            spent(all_members)
 
             started = time.monotonic()
-            for number, member in enumerate(everybody, 1):
+            for number, member in enumerate(all_members, 1):
                 await member.stop(signal.SIGKILL)
                 await member.start()
                 await asyncio.sleep(max(0.0, started + PACED_S * number / nodes - time.monotonic()))
             begun = time.monotonic()
             figure("all killed and begun again, one after another, in", begun - started, "s", RESTART_S)
-            figure("the same, known everywhere after another", await since(begun, cluster, everybody), "s", MEET_S)
-            spent(everybody)
+            figure("the same, known everywhere after another", await since(begun, cluster, all_members), "s", MEET_S)
+            spent(all_members)
 
 
 def spent(members: list[MemberProcess]) -> None:
-    """What their processes have computed since they began."""
+    """Print the CPU time that the processes have used since they started."""
     spent_s = sum(member.cpu_s() for member in members)
     figure("CPU of all of them for that", spent_s, "s")
     figure("what that takes at least on this machine's cores", spent_s / (os.cpu_count() or 1), "s")
 
 
 async def since(started: float, cluster: Processes, asked: list[MemberProcess]) -> float:
-    """Seconds from `started` until those asked are of one mind."""
+    """Return the seconds from `started` until the members in `asked` agree."""
     await cluster.converged(asked, STEP_S_MAX)
     return time.monotonic() - started
 
 
 async def idle(members: list[MemberProcess]) -> None:
-    """What a node costs when nothing happens."""
+    """Print what an idle node costs."""
     before = await asyncio.gather(*(member.state() for member in members))
     cpu_before = [member.cpu_s() for member in members]
     await asyncio.sleep(IDLE_S)

@@ -1,19 +1,19 @@
-"""What a cluster of a thousand nodes does, simulated with the product's own replicas, against the budgets.
+"""Simulates a gossip cluster of a thousand nodes with the real replicas, and compares it with its budgets.
 
     python -m tests.benchmark.gossip_simulation [--nodes N] [--digests N] [--seed N] [--parts PART,PART...]
 
 The parts:
 
-- `life`: one cluster goes through quiet seconds, a roll-out, a crash, a power loss of five nodes, and a partition into
-  halves, longer than a mass failure keeps the others visible;
-- `stalls`: all nodes stall now and then, for ten minutes;
-- `detector`: the same for very many node-hours. A stall shorter than the detector's patience cannot matter, so only the
-  longer ones are played, one after another in a cluster of twelve;
-- `join`: all nodes start at the same moment, and one of them has as many keys as it may. Only when it is asked for: at
-  1,000 nodes it takes 8 GB of memory and some minutes.
+- `life`: one cluster goes through a quiet period, a rollout, a crash, a power loss of five nodes, and a partition into
+  halves. The partition lasts longer than members stay visible after a mass failure.
+- `stalls`: all nodes stall now and then, for ten minutes.
+- `detector`: stalls over very many node-hours. A stall shorter than the failure detector's timeout has no effect, so
+  only the longer ones are played, one after another in a cluster of twelve.
+- `join`: all nodes start at the same moment, and one of them has the maximum number of keys. It runs only on request,
+  because at 1,000 nodes it takes 8 GB of memory and some minutes.
 
-Simulated time says what the protocol does; it leaves out the time that nodes need to compute. At 1,000 nodes `life`
-takes about a quarter of an hour, and so does `stalls`.
+Simulated time shows what the protocol does, and leaves out the time that nodes need to compute. At 1,000 nodes `life`
+and `stalls` each take about a quarter of an hour.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ STALLS_PER_HOUR = 6.0
 STALL_MINUTES = 10.0
 DETECTOR_NODES = 12
 DETECTOR_NODE_HOURS = 200_000
-"""Enough that chance does not decide: in 20,000 one or two false DOWNs are expected, and five are no surprise."""
+"""Large enough to rule out chance. In 20,000 node-hours one or two false DOWNs are expected, and five can happen."""
 LONG_S = 5.0
-"""A member may stall for so long at least, however soon it is suspected."""
+"""A member can always stall this long without being declared down, however soon it is suspected."""
 JOIN_LATENCY_S = 0.01
 JOIN_S_MAX = 60.0
 PAUSE_S = 15.0
-"""After a stall, until everything is as before."""
+"""The time for the cluster to recover after a stall."""
 
 
 def life(nodes: int, digests: int, seed: int) -> None:
@@ -92,19 +92,19 @@ def stalls(nodes: int, digests: int, seed: int) -> None:
 
 
 def detector(seed: int) -> None:
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     names = [f"node{number:02}" for number in range(DETECTOR_NODES)]
     cluster = Simulation(seed, names[:2], Faults(ordered=True), check_every=0, decode_every=100)
     cluster.start_acquainted({name: [] for name in names})
     cluster.run(PAUSE_S)
     count = int(DETECTOR_NODE_HOURS * STALLS_PER_HOUR)
-    lengths = [dice.lognormvariate(math.log(STALL_MEDIAN_S), STALL_SIGMA) for _ in range(count)]
+    lengths = [rng.lognormvariate(math.log(STALL_MEDIAN_S), STALL_SIGMA) for _ in range(count)]
     false = 0
     for length_s in lengths:
         if length_s > LONG_S:
             downs = [cluster.replica(name).counters.downs for name in names]
-            cluster.run(dice.random())
-            cluster.stall(dice.choice(names), length_s)
+            cluster.run(rng.random())
+            cluster.stall(rng.choice(names), length_s)
             cluster.run(length_s + PAUSE_S)
             false += downs != [cluster.replica(name).counters.downs for name in names]
     longer = sum(length_s > LONG_S for length_s in lengths)

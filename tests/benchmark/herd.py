@@ -1,22 +1,23 @@
-"""A herd: many nodes pull a new image at the same moment, and what that costs the registry and each of them.
+"""Measures a herd: many nodes pull a new image at the same moment. Shows the cost to the registry and to each node.
 
     python -m tests.benchmark.herd [--nodes N] [--containerds N] [--mbit N] [--layers MB,MB,...] [--spool MB]
         [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--commit COMMIT]
         [--no-pieces] [--no-chains] [--cpu-percent N] [--json FILE] [--plot FILE] [--logs DIRECTORY]
 
-Real agents, each in a network namespace with a link of `--mbit` in each direction; some nodes have a real containerd,
-which pulls by CRI through a spool of `--spool` MB, the others a client that behaves like one
-(`tests.benchmark.herd_client`). It keeps nothing, so its agent does, in an OCI layout: what a runtime pulled stays. The
-registry is Debian's docker-registry with Bearer tokens. Counted is what leaves the registry, whoever asked: agents, and
-runtimes that fell back to it. The registry has priority on the cores, because a real one has its own machine.
-`--cpu-percent` holds each agent to that part of a core during the pulls. A failed pull is printed with its cause.
+The agents are real, each in a network namespace with a link of `--mbit` in each direction. Some nodes have a real
+containerd, which pulls by CRI through a spool of `--spool` MB. The others have a client that behaves like one
+(`tests.benchmark.herd_client`). That client stores nothing, so its agent keeps the image in an OCI layout instead.
 
-Baseline: without a mirror every node takes one copy from the registry. Times are in units of F/u, the time that the
-image takes over one link. With `--control` all nodes first pull such an image without agents. With `--commit` the
-agents are those of that commit.
+The registry is Debian's docker-registry with Bearer tokens. All bytes that it sends are counted, to agents and to
+runtimes that fell back. It has priority on the cores, because a real registry has its own machine. `--cpu-percent`
+limits each agent to that share of a core during the pulls. A failed pull is printed with its cause.
 
-`--kill-leaders` crashes whole nodes, a sixth of that time apart, each the one that has fetched most; each comes back
-and pulls anew. `--kill-coordinator` kills an agent for good, and its runtime goes on without it. Needs root and the
+The baseline is that without a mirror every node takes one copy from the registry. Times are in units of F/u, the time
+that the image takes over one link. With `--control` all nodes first pull such an image without agents. With `--commit`
+the agents are those of that commit.
+
+`--kill-leaders` crashes whole nodes, a sixth of F/u apart, each time the node that has fetched the most. Each restarts
+and pulls again. `--kill-coordinator` kills an agent for good, and its runtime continues without it. Needs root and the
 lab's tools.
 """
 
@@ -61,8 +62,8 @@ LONGEST_WAIT = "longest wait for the mirror's answer to a client that measures i
 FAILED = "pulls that failed"
 SETTLE_S = 3.0
 REGISTRY_NICE = -15
-GIVEN = ("peer", "peer_in_flight", "upstream")
-"""What the sources of a layer are called that came to a node for its client."""
+DOWNLOAD_SOURCES = ("peer", "peer_in_flight", "upstream")
+"""The journal's names for the sources of a layer that a node downloaded for its client."""
 
 
 @dataclass
@@ -87,7 +88,7 @@ class Options:
 async def main(options: Options, out: Path | None, plot: Path | None, logs: Path | None) -> None:
     # All namespaces share one ARP table. When it is full, nodes cannot reach each other.
     if int(Path("/proc/sys/net/ipv4/neigh/default/gc_thresh3").read_text()) < (entries := options.nodes**2):
-        sys.exit(f"so many nodes need `sysctl -w net.ipv4.neigh.default.gc_thresh3={2 * entries}`")
+        sys.exit(f"this many nodes need `sysctl -w net.ipv4.neigh.default.gc_thresh3={2 * entries}`")
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test", None if options.public else LOGIN)
         prefer(registry)
@@ -149,7 +150,7 @@ async def recent(agent: Agent) -> list[dict[str, Any]]:
 async def without_mirror(
     nodes: Sequence[Node], runtimes: Sequence[Node], registry: Registry, options: Options
 ) -> float:
-    """How long the slowest takes while no agent runs."""
+    """Return the time of the slowest pull without any agent."""
     image = await registry.publish("lib/control:v1", [megabytes * MEGABYTE for megabytes in options.layers])
     for node in nodes:
         await limit(node, options.mbit)
@@ -194,14 +195,14 @@ async def start(
 
 
 def unit(image: Image, options: Options) -> float:
-    """F/u: for how many seconds the image takes one link."""
+    """Return F/u, the seconds that the image takes over one link."""
     return image.size() * 8 / options.mbit / MEGABYTE
 
 
 async def limit(node: Node, mbit: int) -> None:
-    """The node's link takes and gives so much. The registry is on the other side of it, as fast as need be.
+    """Limit the node's link to `mbit` in each direction. The registry on the other side has no limit of its own.
 
-    What the node sends is controlled by Reno: in a queue that is not fair, a flow of BBR may starve beside others.
+    The node sends with Reno, because a BBR flow may starve next to others in a queue without fair scheduling.
     """
     await node.run("sysctl", "-qw", "net.ipv4.tcp_congestion_control=reno")
     rate = ("root", "tbf", "rate", f"{mbit}mbit", "burst", "256kb", "latency", "100ms")
@@ -211,7 +212,7 @@ async def limit(node: Node, mbit: int) -> None:
 
 @dataclass
 class Pulls:
-    """Every node's pull; one that crashed begins anew when its agent and its runtime are there again."""
+    """The pulls of all nodes. A node that crashed pulls again once its agent and runtime are back."""
 
     registry: Registry
     image: Image
@@ -221,11 +222,11 @@ class Pulls:
     running: dict[str, asyncio.Task[float]] = field(default_factory=dict)
 
     def begin(self, node: Node) -> None:
-        """Pull at `start_at`, or now if that is over."""
+        """Start a node's pull at `start_at`, or now if that has passed."""
         self.running[node.name] = asyncio.create_task(self._pull(node, max(time.time(), self.start_at)))
 
     async def _pull(self, node: Node, start_at: float) -> float:
-        """How long after the start of all pulls this one ended."""
+        """Pull on one node, and return the seconds from the common start until it ended."""
         try:
             if node in self.runtimes:
                 took = await pull_runtime(node, self.registry, self.image, start_at)
@@ -238,7 +239,7 @@ class Pulls:
         return start_at - self.start_at + took
 
     async def crash(self, agent: Agent) -> None:
-        """The node loses its agent, its runtime and its pull, and comes back, with what its store had whole."""
+        """Kill a node's agent, runtime and pull, then restart them. Its store keeps the complete objects."""
         node = agent.node
         self.running[node.name].cancel()
         await asyncio.wait([self.running[node.name]])
@@ -261,7 +262,7 @@ async def herd(
     image: Image,
     options: Options,
 ) -> tuple[list[float], Counter[str]]:
-    """Pull everywhere at the same moment; how long each took, and what clients noticed."""
+    """Pull on all nodes at the same moment. Return each pull's time, and the clients' counters."""
     pulls = Pulls(registry, image, runtimes, time.time() + 5 + len(nodes) / 10)
     for node in nodes:
         pulls.begin(node)
@@ -378,25 +379,26 @@ async def report(
 
 
 async def depths(agents: Sequence[Agent], image: Image) -> list[int]:
-    """Through how many nodes each layer came to each node, as the agents that still run tell it.
+    """Return how many nodes each layer passed through on its way to each node, according to the running agents.
 
-    A node that left its giver has the one that it came to last; so where nodes crashed, the way of the bytes may seem
-    lead back to where it came from, and is left out. Who had the layer whole begins a tree, as the registry does.
+    A node that switched sources reports only the last one. After crashes a path may therefore seem to form a cycle, and
+    is left out. A node that had the complete layer is the root of a tree, like the registry.
     """
-    givers: dict[tuple[str, str], tuple[str, bool]] = {}  # by node and layer: the giver, and whether it had it whole
+    # by node and layer: the uploader, and whether it had the whole layer
+    uploaders: dict[tuple[str, str], tuple[str, bool]] = {}
     for agent in [each for each in agents if each.process.running]:
         for pull in reversed(await recent(agent)):
-            if pull["face"] == "client" and pull["complete"] and pull["source"] in GIVEN:
-                givers[agent.node.name, pull["digest"]] = pull["holder"], pull["source"] != "peer_in_flight"
+            if pull["face"] == "client" and pull["complete"] and pull["source"] in DOWNLOAD_SOURCES:
+                uploaders[agent.node.name, pull["digest"]] = pull["holder"], pull["source"] != "peer_in_flight"
     through = []
     for digest in map(str, image.layers()):
-        for name in (name for name, layer in givers if layer == digest):
+        for name in (name for name, layer in uploaders if layer == digest):
             passed: list[str] = []
-            giver, whole = givers[name, digest]
-            while giver and giver not in (name, *passed):
-                passed.append(giver)
-                giver, whole = ("", True) if whole else givers.get((giver, digest), ("", True))
-            if not giver:
+            uploader, whole = uploaders[name, digest]
+            while uploader and uploader not in (name, *passed):
+                passed.append(uploader)
+                uploader, whole = ("", True) if whole else uploaders.get((uploader, digest), ("", True))
+            if not uploader:
                 through.append(len(passed))
     return through
 
@@ -415,7 +417,7 @@ def parse() -> tuple[Options, Path | None, Path | None, Path | None]:
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true")
     parser.add_argument("--commit", default="")
     parser.add_argument("--json", type=Path)
-    parser.add_argument("--plot", type=Path, help="draw how many nodes have the image when, as SVG")
+    parser.add_argument("--plot", type=Path, help="plot the share of nodes with the image over time, as SVG")
     parser.add_argument("--logs", type=Path, help="save the logs, metrics and recent requests of all agents there")
     arguments = vars(parser.parse_args())
     out, plot, logs = arguments.pop("json"), arguments.pop("plot"), arguments.pop("logs")

@@ -1,12 +1,13 @@
-"""A client that pulls an image as a runtime does, for nodes of a benchmark that have no containerd.
+"""A client that pulls an image as a runtime does, for benchmark nodes that have no containerd.
 
     python -m tests.benchmark.herd_client URL REGISTRY REPOSITORY TAG START [USER:PASSWORD]
 
-Resolves the tag by HEAD, reads the manifest by digest, then the config and all layers, three at a time; checks every
-digest, and keeps nothing. A body that breaks off is asked for again from where it ended, as containerd does. Begins at
-START (seconds of Unix time); prints one line of JSON: how long it took, how many bodies broke off, and the longest that
-the mirror took to answer or to fail. What it does not give (404, 503, broken connections) is asked of the registry
-itself, at the address in `HERD_REGISTRY`.
+It resolves the tag with HEAD, and reads the manifest by digest, then the config and all layers, three at a time. It
+checks every digest and stores nothing. Like containerd, it resumes a body that breaks off. If the mirror fails a
+request (404, 503, a broken connection), it falls back to the registry at `HERD_REGISTRY`.
+
+It starts at START (Unix time in seconds) and prints one line of JSON: the pull's time, the number of broken bodies and
+of fallbacks (`aside`), and the longest time that the mirror took to respond or fail.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ ACCEPT = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.man
 
 
 class Client:
-    """Blocking, in few threads: thirty of these on two cores are to cost less than the agents."""
+    """A blocking client with few threads, so that thirty of them on two cores cost less than the agents."""
 
     def __init__(self, mirror: str, registry: str, repository: str, login: str | None) -> None:
         self._mirror = mirror, f"/v2/{repository}", f"?ns={registry}"
@@ -51,7 +52,7 @@ class Client:
         return answer.headers["Docker-Content-Digest"]
 
     def fetch(self, kind: str, digest: str) -> bytes:
-        """The object's bytes if it is small; its digest was right."""
+        """Download an object and verify its digest. Return its bytes, which are complete only for a small object."""
         hasher, position, kept, tries = hashlib.sha256(), 0, b"", 0
         buffer = memoryview(bytearray(READ_BYTES))
         while True:
@@ -117,7 +118,7 @@ class Client:
 
 
 def send(method: str, url: str, path: str, headers: dict[str, str]) -> http.client.HTTPResponse:
-    """A request on a connection of its own, which ends with its answer."""
+    """Send a request on a new connection, which closes after the response."""
     connection = http.client.HTTPConnection(url.rpartition("//")[2], timeout=SILENCE_S)
     connection.request(method, path, headers=headers | {"Connection": "close"})
     return connection.getresponse()

@@ -1,12 +1,12 @@
-"""A cluster whose nodes all want the same image, in simulated time.
+"""Simulates a cluster whose nodes all pull the same image, in simulated time.
 
-The product's decisions run over a model of the network. These classes are the product's own: `Plan` and `Herd`,
+The agent's real decision logic runs on a model of the network. These classes are the real ones: `Plan`, `Herd`,
 `Claims`, `Coordinator` with its `Leases`, `Roster`, `Peers` with `PeerRanking`, `ResumingBody` and `UploadSlots`. The
 clock, the bytes (`herd_flows`), HTTP, gossip's delays, the transfers, the runtimes and the registry are simulated.
 
-How far it is from the truth: thirty real agents, one of which had the image, took 1.6 to 2.0 F/u, by the machine
-(`python -m tests.benchmark.herd --warm`; eight layers, one of them half of all), where this says 1.6 for eight equal
-layers and 2.0 for a single one. So real herds take up to a quarter longer.
+Accuracy: thirty real agents, one of which had the image, took 1.6 to 2.0 F/u depending on the machine (`python -m
+tests.benchmark.herd --warm`, with eight layers, one of them half the image). This model gives 1.6 for eight equal
+layers and 2.0 for a single one. So real rollouts take up to a quarter longer.
 """
 
 from __future__ import annotations
@@ -43,24 +43,27 @@ PARALLEL = 3
 """How many layers of an image a runtime pulls at a time."""
 ROUND_TRIP_S = 0.001
 FIRST_BYTE_S = 0.2
-"""What the registry takes to answer."""
+"""The registry's response time."""
 COMMIT_S = 0.5
-"""From an object's last byte until gossip has told everybody that its node holds it."""
+"""The time from an object's last byte until gossip has told all nodes that this node holds it."""
 CRASH_SEEN_S = 5.0
-"""From a death until gossip has it ranked last everywhere; whoever talks to a crashed node sees that at once."""
+"""The time from a crash until all nodes rank the node last. A node that is connected to it notices at once."""
 ROSTER_S = 0.5
 REOPEN_S = 0.1
-"""How soon a runtime comes back whose answer broke off."""
+"""How soon a runtime retries after a response broke off."""
 UNMOVED_MAX = 3
-"""How often it does without having got anything, before it asks the registry itself."""
+"""How many retries without progress a runtime makes before it falls back to the registry."""
 REQUEST_CPU_S = 0.001
 QUESTION_CPU_S = 0.0003
-"""What an HTTP request, and a question to a coordinator, cost at each end. Bytes cost nothing."""
+"""The CPU cost of an HTTP request and of a coordinator request, at each end. Moving bytes costs nothing."""
 
 
 class Cpu:
-    """An agent's `share` of a core. The questions of other nodes queue at one socket, and take turns with all other
-    work. Work that finds the agent busy makes its timers late."""
+    """An agent's `share` of a core.
+
+    Coordinator requests from other nodes queue at one socket, and alternate with all other work. Work that arrives
+    while the agent is busy makes its timers late.
+    """
 
     def __init__(self, share: float | None, health: Health) -> None:
         self._share = share
@@ -82,7 +85,7 @@ class Cpu:
 
 @dataclass
 class Registry:
-    """The registry that all images come from, and what it was asked. `rate` is what it gives each connection."""
+    """The simulated registry, with its request counters. `rate` is its limit per connection."""
 
     network: Network
     rate: float
@@ -125,7 +128,7 @@ class Upstream:
 
 @dataclass(eq=False)
 class Exchange:
-    """A request of one node to another, and its answer (for `Peers`, an `Answer`)."""
+    """A request from one node to another, and its response. To `Peers` it looks like a peer's response."""
 
     network: Network
     taker: Node
@@ -157,7 +160,7 @@ class Exchange:
 
     async def aclose(self) -> None:
         if self.taker.silent:
-            # Nobody told the giver, which finds out when its sending does not go on.
+            # The uploader was not notified, and finds out only when its sending stalls.
             asyncio.get_running_loop().call_later(STALL_S, self._end)
         else:
             self._end()
@@ -170,7 +173,7 @@ class Exchange:
 
 
 class Wire:
-    """What `Peers` asks through, in place of a `PeerClient`."""
+    """A simulated replacement for the `PeerClient` that `Peers` sends requests through."""
 
     def __init__(self, cluster: Cluster, node: Node) -> None:
         self._cluster = cluster
@@ -208,7 +211,7 @@ class Wire:
         return exchange
 
     async def knock(self, url: str, connect_s: float) -> None:
-        """Whether a member's machine takes connections."""
+        """Probe whether a member's machine accepts connections. Raises `UnavailableError` if not."""
         await asyncio.sleep(ROUND_TRIP_S)
         if (asked := self._cluster.nodes[url]).dead:
             await asyncio.sleep(connect_s if asked.silent else 0)
@@ -253,7 +256,7 @@ class Node:
             lambda: goes_in_chains(roster().size),
             self._holds,
         )
-        self.slots = UploadSlots(self._give, Unobserved(), cluster.slots, around)
+        self.slots = UploadSlots(self._upload, Unobserved(), cluster.slots, around)
         self.slots._rng = rng
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -263,7 +266,7 @@ class Node:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    # As a runtime.
+    # The node's runtime.
 
     async def pull_image(self, digests: Sequence[Digest]) -> None:
         admission = asyncio.Semaphore(PARALLEL)
@@ -284,7 +287,7 @@ class Node:
         return Request(REPOSITORY, Kind.BLOB, digest)
 
     async def _pull(self, digest: Digest) -> None:
-        """A transfer that goes on as long as its runtime comes back for it."""
+        """Download one layer, retrying as a runtime does, and fall back to the registry if that fails."""
         stock, unmoved = self.stocks[digest], 0
         self.cluster.wanted.add((digest, self.name))
         while stock.have < stock.size and unmoved < UNMOVED_MAX:
@@ -329,10 +332,10 @@ class Node:
         finally:
             await content.body.aclose()
 
-    # As a peer.
+    # The node as an uploader.
 
     def _holds(self, digest: Digest) -> bool:
-        """Whether the store has committed it, which is later than its last byte."""
+        """Return whether the store has committed the object, which happens some time after its last byte."""
         return (digest, self.name) in self.cluster.committed
 
     def _lineage(self, digest: Digest) -> tuple[str, ...]:
@@ -349,7 +352,7 @@ class Node:
     async def serve(self, scope: dict[str, Any], exchange: Exchange) -> None:
         if delay_s := self.cpu.delay_s(REQUEST_CPU_S):
             await asyncio.sleep(delay_s)
-        if not scope["path"].startswith("/v2/"):  # a sample: that there is an answer is enough
+        if not scope["path"].startswith("/v2/"):  # a probe's sample request, for which any response is enough
             exchange.head.set_result((404, {}))
             return
 
@@ -367,8 +370,8 @@ class Node:
         finally:
             self.exchanges.discard(exchange)
 
-    async def _give(self, scope: Any, receive: Any, send: Callable[[Any], Awaitable[None]]) -> None:
-        """What is complete or in flight here; the answer lasts until the flow is over."""
+    async def _upload(self, scope: Any, receive: Any, send: Callable[[Any], Awaitable[None]]) -> None:
+        """Serve an object that is complete or in flight on this node. The response lasts until its flow ends."""
         exchange: Exchange = scope["exchange"]
         digest = Digest.parse(scope["path"].rpartition("/")[2])
         start = int(scope["range"].removeprefix("bytes=").rstrip("-"))
@@ -398,10 +401,10 @@ class Node:
         try:
             await exchange.flow.over.wait()
         finally:
-            self.cluster.network.end(exchange.flow, "the giver ended it")
+            self.cluster.network.end(exchange.flow, "the uploader ended it")
 
     def die(self, *, silent: bool) -> None:
-        """Crash, so that whoever is connected sees it at once; or lose power, so that nobody does."""
+        """Crash, which connected nodes notice at once. With `silent`, lose power instead, which they do not notice."""
         self.dead, self.silent = True, silent
         self.cluster.deaths[self.name] = asyncio.get_running_loop().time()
         for task in list(self._tasks) + list(self.claims._tasks):
@@ -417,13 +420,13 @@ class Node:
 
 
 class Unobserved:
-    """Nobody watches the slots."""
+    """An observer of the upload slots that ignores everything."""
 
     def refused(self, reason: str) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def uploading(self, uploads: int) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class Index:
@@ -444,7 +447,7 @@ class Index:
 
 
 class Members:
-    """Gossip's questions, as a node asks them."""
+    """A simulated replacement for gossip's `ask`, through which a node reaches the coordinators."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -457,7 +460,7 @@ class Members:
                 await asyncio.sleep(timeout_s)
                 raise UnansweredError(name)
             if delay_s := asked.cpu.delay_s(QUESTION_CPU_S, is_question=True):
-                # The question is read even if this node has stopped waiting.
+                # The coordinator handles the request even if this node has stopped waiting.
                 return await asyncio.shield(self._answer_later(asked, payload, delay_s))
         answer = asked.coordinator.answer(self._node.name, payload)
         await asyncio.sleep(ROUND_TRIP_S / 2 if name != self._node.name else 0)
@@ -469,7 +472,7 @@ class Members:
 
 
 class CachedRoster(Roster):
-    """All nodes of a zone rank alike, so it is done once."""
+    """A roster that caches its rankings, since all nodes of a zone compute the same ones."""
 
     def __init__(self, me: Place, others: Sequence[Place]) -> None:
         super().__init__(me, others)
@@ -487,7 +490,7 @@ class CachedRoster(Roster):
 
 
 class Cluster:
-    """All nodes, and what gossip tells them of each other."""
+    """All nodes, and what gossip has told them about each other."""
 
     def __init__(
         self,
@@ -531,14 +534,14 @@ class Cluster:
         return roster
 
     def put(self, digest: Digest, name: str) -> None:
-        """A node has an object from the start."""
+        """Give a node an object before the scene starts."""
         self.nodes[name].stocks[digest] = Stock(self.size, self.size)
         self.wanted.add((digest, name))
         self.committed.add((digest, name))
         self.holders.setdefault(digest, []).append(self.members[name])
 
     async def tell(self, digest: Digest, node: Node) -> None:
-        """Gossip: this node holds it."""
+        """Announce through simulated gossip that the node holds the object."""
         await asyncio.sleep(COMMIT_S)
         self.committed.add((digest, node.name))
         self.holders.setdefault(digest, []).append(self.members[node.name])

@@ -1,9 +1,9 @@
-"""Bytes on their way, as a model: flows from givers to takers, in steps of simulated time.
+"""Models the network as flows of bytes from uploaders (`giver`) to downloaders (`taker`), in steps of simulated time.
 
-In each step a giver's uplink is divided evenly among its flows; what one cannot use, the others get. A flow is bounded
-by its taker's downlink, by a limit of its own (a registry's rate for each connection), and by how far its giver has the
-object itself, as of the end of the step before: so a byte takes at least one step from node to node. There is no loss,
-no TCP, no cost of computing, and the network between the nodes carries everything.
+In each step an uploader's uplink is divided evenly among its flows, and what one flow cannot use goes to the others. A
+flow is limited by the downloader's downlink, by its own limit (a registry's rate per connection), and by how much of
+the object the uploader had at the end of the previous step. So a byte takes at least one step from node to node. The
+model has no loss, no TCP and no CPU cost, and the network between the nodes has unlimited capacity.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from mirror.core.notifier import Notifier
 from mirror.p2p.peers.connection import BODY_SILENCE_S
 
 END_BYTES = 1.0
-"""Less than this is nothing: the rounding of floating point numbers."""
+"""Amounts below this count as zero, to absorb floating point rounding."""
 
 _NOTHING_WAITS = socket.socketpair()
 
@@ -34,22 +34,22 @@ class Link:
     name: str
     zone: str
     uplink: float
-    """Bytes a second, as is `downlink`."""
+    """In bytes per second, like `downlink`."""
     downlink: float
     flows: list[Flow] = field(default_factory=list)
-    """Those that it gives."""
+    """The flows that this node uploads."""
     room: float = 0.0
 
 
 @dataclass(eq=False, slots=True)
 class Stock:
-    """How far somebody has an object."""
+    """How much of an object a node has."""
 
     size: int
     have: float = 0.0
     grown: Notifier = field(default_factory=Notifier)
     failure: str = ""
-    """Why it grows no more for now."""
+    """Why the download has stopped for now."""
     lineage: tuple[str, ...] = ()
 
     async def reach(self, position: int) -> None:
@@ -66,7 +66,7 @@ class Stock:
 
 @dataclass(eq=False, slots=True)
 class Flow:
-    """An object or its rest on its way; ends with a `failure`, or without."""
+    """A transfer of an object, or of its rest. `failure` is set if it ended early."""
 
     giver: Link
     given: Stock
@@ -80,13 +80,13 @@ class Flow:
     over: asyncio.Event = field(default_factory=asyncio.Event)
     failure: str = ""
     piece: SocketPiece | None = None
-    """What its taker moves."""
+    """The downloader's `SocketPiece`, whose `sent` follows this flow."""
 
     def __post_init__(self) -> None:
         self.position = float(self.begun_at)
 
     def usable(self) -> float:
-        """How much of what the giver has did not come yet."""
+        """Return how many bytes the uploader has that this flow has not moved yet."""
         return min(self.given.have, self.given.size) - self.position - self.grant
 
     @property
@@ -101,18 +101,18 @@ class Network:
         self.step_s = step_s
         self.flows: dict[Flow, None] = {}
         self.crossed = 0.0
-        """Bytes that went from one zone to another."""
+        """Bytes that crossed from one zone to another."""
         self._rng = rng
 
     def begin(self, giver: Link, given: Stock, taker: Link, taken: Stock, start: int, rate_max: float) -> Flow:
-        """A flow from one node's stock to another's."""
+        """Start a flow from one node's stock to another's."""
         flow = Flow(giver, given, taker, taken, start, rate_max, asyncio.get_running_loop().time())
         self.flows[flow] = None
         giver.flows.append(flow)
         return flow
 
     def end(self, flow: Flow, failure: str = "") -> None:
-        """It gives nothing more; later calls do nothing."""
+        """End a flow. Later calls do nothing."""
         if flow in self.flows:
             del self.flows[flow]
             flow.giver.flows.remove(flow)
@@ -122,7 +122,7 @@ class Network:
             flow.over.set()
 
     def end_of(self, given: Stock, failure: str) -> None:
-        """Nobody gets more of this than there is."""
+        """End all flows that read from this stock."""
         for flow in [flow for flow in self.flows if flow.given is given]:
             self.end(flow, failure)
 
@@ -133,18 +133,18 @@ class Network:
             self._step(asyncio.get_running_loop().time())
 
     def _step(self, now: float) -> None:
-        givers = list(dict.fromkeys(flow.giver for flow in self.flows))
-        self._rng.shuffle(givers)
+        uploaders = list(dict.fromkeys(flow.giver for flow in self.flows))
+        self._rng.shuffle(uploaders)
         for flow in self.flows:
             flow.grant = 0.0
             flow.taker.room = flow.taker.downlink * self.step_s
-        for giver in givers:
+        for giver in uploaders:
             self._divide(giver)
         for flow in list(self.flows):
             self._move(flow, now)
 
     def _divide(self, giver: Link) -> None:
-        """Water-filling: everybody gets the same, as far as it can use it."""
+        """Divide an uplink by water-filling: every flow gets an equal share, as far as it can use it."""
         room = giver.uplink * self.step_s
         wanting = [flow for flow in giver.flows if flow.usable() > 0]
         while wanting and room > END_BYTES:
@@ -179,40 +179,42 @@ class Network:
 
 
 class FlowSocket:
-    """A flow as the connection that its bytes come on, as far as its reader and `mirror.p2p.peers.download` use it."""
+    """Makes a flow look like a socket, as far as its reader and `mirror.p2p.peers.download` use one."""
 
     def __init__(self, network: Network, flow: Flow) -> None:
         self._network = network
         self._flow = flow
 
     def getsockopt(self, _level: int, _name: int, size: int) -> bytes:
-        """TCP_INFO, of which the last field asked for is how many bytes came."""
+        """Return a TCP_INFO structure whose last requested field is the number of bytes received."""
         return bytes(size - 8) + struct.pack("=Q", int(self._flow.position) - self._flow.begun_at)
 
     def fileno(self) -> int:
-        """Of a connection on which nothing waits: whatever comes is taken at once."""
+        """Return the descriptor of a socket without unread bytes, since the simulated reader consumes everything at
+        once.
+        """
         return _NOTHING_WAITS[0].fileno()
 
     def shutdown(self, _how: int) -> None:
-        """The taker leaves."""
+        """End the flow from the downloader's side."""
         self._network.end(self._flow, "it was left")
 
     async def take(self, piece: SocketPiece) -> None:
-        """All that comes."""
+        """Consume the flow until it ends."""
         self._flow.piece = piece
         piece.sent = int(self._flow.position) - self._flow.begun_at
         await self._flow.over.wait()
 
 
 class FlowBody:
-    """A flow as the bytes of a content (a `mirror.core.content.source.Body`)."""
+    """A flow as a `mirror.core.content.source.Body`."""
 
     def __init__(self, network: Network, flow: Flow) -> None:
         self._network = network
         self._flow = flow
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """One piece, as a peer's connection gives it."""
+        """Yield the whole flow as one `SocketPiece`, as a peer's connection does."""
         flow = self._flow
         connection: Any = FlowSocket(self._network, flow)
         piece = SocketPiece(connection, flow.given.size - flow.begun_at, BODY_SILENCE_S)
@@ -221,5 +223,5 @@ class FlowBody:
             raise UnavailableError(flow.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Take no more."""
+        """End the flow."""
         self._network.end(self._flow, "the reader left")

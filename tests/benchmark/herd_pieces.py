@@ -1,7 +1,7 @@
-"""A cluster as in `herd_cluster`, whose nodes give each other pieces by the rules of `mirror.p2p.pieces`.
+"""Extends the simulation of `herd_cluster` with the exchange of pieces, using the policies of `mirror.p2p.pieces`.
 
-Who leads, follows or escapes is decided by the product's `Herd`, `Claims` and `Coordinator`, as without pieces: what
-they would open as one stream from a member opens here the way to all that take part.
+The real `Herd`, `Claims` and `Coordinator` still decide which node leads, follows or falls back without a lease. Where
+they would open one stream from a member, this simulation starts a download of pieces from all participating nodes.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ SILENT = Callback(lambda: None)
 
 @dataclass(eq=False, slots=True)
 class Coming(Arrival):
-    """A piece on its way, as the network moves it."""
+    """A piece that is being downloaded over the simulated network."""
 
     grown: Notifier = SILENT
     flow: Flow | None = None
 
 
 class Whole(Stock):
-    """A piece that is there."""
+    """A piece that is complete."""
 
 
 class Way:
-    """How an object comes to a node from many others, as a body that comes in order on one connection."""
+    """A download of pieces from many nodes, presented as a body that arrives in order on one connection."""
 
     def __init__(self, node: PieceNode, request: Request, entry: str, start: int) -> None:
         self._node = node
@@ -99,7 +99,7 @@ class Way:
             del self._node.ways[self._digest]
         self._over.set()
 
-    # As a connection, of which `mirror.p2p.peers.download` looks how much came.
+    # The socket methods with which `mirror.p2p.peers.download` measures progress.
 
     def getsockopt(self, _level: int, _name: int, size: int) -> bytes:
         coming = sum(each.have - each.had for each in self._node.pieces[self._digest].coming.values())
@@ -113,7 +113,7 @@ class Way:
 
 
 class Ways:
-    """What `Herd` opens at others, in place of `Peers`."""
+    """Replaces `Peers` as the source through which `Herd` opens objects at other nodes."""
 
     def __init__(self, node: PieceNode) -> None:
         self._node = node
@@ -158,8 +158,8 @@ class PieceNode(Node):
         self.came = 0.0
         self.began = Notifier()
         self.usual = Pace()
-        self.takers: dict[str, Downloader] = {}
-        self.giver: Uploader[Digest] = Uploader(self.pieces.get, self.usual, self._taker(link.zone).contacts)
+        self.downloaders: dict[str, Downloader] = {}
+        self.giver: Uploader[Digest] = Uploader(self.pieces.get, self.usual, self._downloader(link.zone).contacts)
         self._arrivals: dict[tuple[Digest, int], Coming] = {}
         self._taking = 0
         self._asking: dict[str, float] = {}
@@ -167,10 +167,10 @@ class PieceNode(Node):
         self._origins: dict[tuple[Digest, int], str] = {}
         self._lost: dict[str, float] = {}
 
-    def _taker(self, zone: str) -> Downloader:
-        if zone not in self.takers:
-            self.takers[zone] = Downloader(Contacts(self.name, self.rng))
-        return self.takers[zone]
+    def _downloader(self, zone: str) -> Downloader:
+        if zone not in self.downloaders:
+            self.downloaders[zone] = Downloader(Contacts(self.name, self.rng))
+        return self.downloaders[zone]
 
     async def pull_image(self, digests: Sequence[Digest]) -> None:
         for digest in digests:
@@ -196,8 +196,8 @@ class PieceNode(Node):
     def follow(self, digest: Digest, way: Way, zone: str, names: Sequence[str]) -> None:
         self.ways[digest] = way
         self.sought_in[digest] = zone
-        self._taker(zone).contacts.hear(names)
-        self._taker(zone).ask_first([way.entry])
+        self._downloader(zone).contacts.hear(names)
+        self._downloader(zone).ask_first([way.entry])
         self.pump()
 
     def _wanted(self, zone: str) -> list[tuple[Digest, Wanted]]:
@@ -210,27 +210,27 @@ class PieceNode(Node):
         return sorted(found, key=lambda each: len(self.pieces[each[0]].coming))
 
     def pump(self) -> None:
-        """Ask whom the rules name, as long as they name somebody."""
+        """Send piece requests for as long as the download policy names a peer to ask."""
         if self.dead:
             return
         now = asyncio.get_running_loop().time()
-        for zone, taker in self.takers.items():
+        for zone, downloader in self.downloaders.items():
             while self._taking + len(self._asking) < DOWNLOADS_MAX:
-                if any(now - at < taker.late_s for at in self._asking.values()):
+                if any(now - at < downloader.late_s for at in self._asking.values()):
                     break
                 wanted = self._wanted(zone)
                 if not wanted:
                     break
-                taker.allowance_s = self.cpu.allowance_s()
-                taker.contacts.hear(
+                downloader.allowance_s = self.cpu.allowance_s()
+                downloader.contacts.hear(
                     way.entry
                     for digest, way in self.ways.items()
                     if self.sought_in.get(digest) == zone
                     and not (self.moving(digest) or way.entry in way.request.missed)
                 )
-                whom = taker.whom(now, wanted)
+                whom = downloader.whom(now, wanted)
                 if whom in self._asking:
-                    taker.refused(now)
+                    downloader.refused(now)
                     continue
                 if isinstance(whom, float):
                     if self._timer is None or self._timer.cancelled() or self._timer.when() > whom:
@@ -238,20 +238,20 @@ class PieceNode(Node):
                             self._timer.cancel()
                         self._timer = asyncio.get_running_loop().call_at(whom, self._again)
                     break
-                self._ask(whom, taker, wanted, now)
+                self._ask(whom, downloader, wanted, now)
 
     def _again(self) -> None:
         self._timer = None
         self.pump()
 
-    def _ask(self, whom: str, taker: Downloader, wanted: list[tuple[Digest, Wanted]], now: float) -> None:  # noqa: C901
+    def _ask(self, whom: str, downloader: Downloader, wanted: list[tuple[Digest, Wanted]], now: float) -> None:  # noqa: C901
         loop = asyncio.get_running_loop()
         asked = self.cluster.nodes[whom]
         wanted_bytes = self.pieces[wanted[0][0]].piece_bytes
         self.cluster.asked += 1
         offers = self.giver.contacts.has_free_slot
         self._asking[whom] = now
-        loop.call_later(taker.late_s, self.pump)
+        loop.call_later(downloader.late_s, self.pump)
 
         def arrive() -> None:
             if asked.dead:
@@ -262,7 +262,7 @@ class PieceNode(Node):
 
         def timed_out() -> None:
             del self._asking[whom]
-            taker.lost(whom)
+            downloader.lost(whom)
             for way in self.ways.values():
                 way.request.missed.add(whom)
             self.pump()
@@ -279,40 +279,40 @@ class PieceNode(Node):
 
         def lost() -> None:
             del self._asking[whom]
-            self._lose(whom, taker)
+            self._lose(whom, downloader)
             self.pump()
 
         def answered(answer: Any, names: list[str]) -> None:
-            taker.answered(loop.time() - self._asking.pop(whom))
+            downloader.answered(loop.time() - self._asking.pop(whom))
             self.cluster.answers[type(answer).__name__] += 1
             if self.dead:
                 if isinstance(answer, Upload):
                     asked.giver.end(answer, arrived=False)
                 return
-            taker.contacts.hear(names)
+            downloader.contacts.hear(names)
             if not isinstance(answer, Upload):
                 for way in self.ways.values():
                     way.is_queued |= way.entry == whom and isinstance(answer, Full)
-                taker.refused(loop.time(), self._taking, self.usual.seconds(wanted_bytes))
+                downloader.refused(loop.time(), self._taking, self.usual.seconds(wanted_bytes))
             elif (
                 answer.piece in self.pieces[answer.object].coming or self.pieces[answer.object].here >> answer.piece & 1
             ):
                 self.cluster.answers["twice"] += 1
                 asked.giver.end(answer, arrived=False)
             else:
-                taker.began()
-                self._take(asked, taker, answer)
+                downloader.began()
+                self._take(asked, downloader, answer)
             self.pump()
 
         loop.call_later(ROUND_TRIP_S / 2 + self.cpu.delay_s(REQUEST_CPU_S), arrive)
 
-    def _take(self, giver: PieceNode, taker: Downloader, gift: Upload[Digest]) -> None:
-        loop, digest, piece = asyncio.get_running_loop(), gift.object, gift.piece
+    def _take(self, giver: PieceNode, downloader: Downloader, upload: Upload[Digest]) -> None:
+        loop, digest, piece = asyncio.get_running_loop(), upload.object, upload.piece
         pieces, key = self.pieces[digest], (digest, piece)
         coming = self._arrivals.get(key)
         if coming is None:
-            coming = self._arrivals[key] = Coming(pieces.size_of(piece), loop.time(), gift.offset, gift.offset)
-        coming.began_at, coming.had = loop.time(), gift.offset
+            coming = self._arrivals[key] = Coming(pieces.size_of(piece), loop.time(), upload.offset, upload.offset)
+        coming.began_at, coming.had = loop.time(), upload.offset
         pieces.begin(piece, coming)
         self._origins[key] = giver._origins.get(key, giver.name)
         self._taking += 1
@@ -321,9 +321,9 @@ class PieceNode(Node):
         given: Any = Stock(coming.size, coming.size) if has.here >> piece & 1 else giver._arrivals.get(key)
         if given is None:
             given = giver.led_arrival(digest, piece)
-        flow = self.cluster.network.begin(giver.link, given, self.link, coming, gift.offset, float("inf"))  # type: ignore[arg-type]
+        flow = self.cluster.network.begin(giver.link, given, self.link, coming, upload.offset, float("inf"))  # type: ignore[arg-type]
         coming.flow = flow
-        elapsed = loop.call_at(self.usual.overdue_at(coming, loop.time()), lambda: look())  # noqa: PLW0108 - it is below
+        elapsed = loop.call_at(self.usual.overdue_at(coming, loop.time()), lambda: look())  # noqa: PLW0108 - defined below
 
         def look() -> None:
             nonlocal elapsed
@@ -336,7 +336,7 @@ class PieceNode(Node):
 
         def over() -> None:
             elapsed.cancel()
-            end = partial(giver.giver.end, gift, arrived=coming.have >= coming.size)
+            end = partial(giver.giver.end, upload, arrived=coming.have >= coming.size)
             loop.call_later(STALL_S if self.silent else 0, end)
             if self.dead:
                 return
@@ -345,21 +345,21 @@ class PieceNode(Node):
             took_s = loop.time() - coming.began_at
             if pieces.coming.get(piece) is coming and pieces.end(piece):
                 self.usual.note(coming.size - coming.had, took_s)
-                taker.got(giver.name)
+                downloader.got(giver.name)
                 self._arrivals.pop(key, None)
                 self._grew(digest)
             elif flow.failure == "overdue":
                 self.usual.note(coming.size - coming.had, took_s)
             elif flow.failure != "it came otherwise":
-                taker.ask_first([giver.name])  # it is gone, which that tells, or only passed it on
+                downloader.ask_first([giver.name])  # asking shows whether it is gone or was only relaying
             if coming.have < coming.size:
                 self.cluster.network.end_of(coming, "it comes no further")
             self.pump()
 
         flow.over = Over(over)  # type: ignore[assignment]
 
-    def _lose(self, name: str, taker: Downloader) -> None:
-        taker.lost(name)
+    def _lose(self, name: str, downloader: Downloader) -> None:
+        downloader.lost(name)
         self._lost[name] = asyncio.get_running_loop().time()
         origins = set(self._origins.values())
         for digest, way in list(self.ways.items()):
@@ -375,13 +375,13 @@ class PieceNode(Node):
         if digest in self.ways:
             self.ways[digest].grew()
 
-    # As the leader, or on its own.
+    # Downloads from the registry, as the leader or without a lease.
 
     def led_arrival(self, digest: Digest, piece: int) -> Coming:
         return self._arrivals[digest, piece]
 
     def _led(self, digest: Digest) -> None:
-        """More came from the registry, in order."""
+        """Update the pieces after more bytes arrived from the registry, in order."""
         self.sought_in.pop(digest, None)
         pieces, stock = self.pieces[digest], self.stocks[digest]
         while True:
@@ -416,14 +416,14 @@ class PieceNode(Node):
 
 
 class Over:
-    """The end of a flow, told at once."""
+    """Replaces a flow's `over` event, and calls a function as soon as it is set."""
 
-    def __init__(self, told: Callable[[], None]) -> None:
-        self.set = told
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self.set = callback
 
 
 class PieceCluster(Cluster):
-    """All nodes."""
+    """A cluster of `PieceNode`s."""
 
     nodes: dict[str, PieceNode]  # type: ignore[assignment]
 

@@ -1,4 +1,4 @@
-"""How many nodes have the image when: one line for each scene, as SVG."""
+"""Plots the share of nodes that have the image over time, as SVG, with one line per scene."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ COLOURS = ("#0b62a4", "#c4501b", "#3b7d23", "#7a3ea1", "#8a6d00", "#008080", "#b
 
 
 def to_svg(times: Mapping[str, Sequence[float]]) -> str:
-    """The picture, an SVG document; `times` are those of each scene, ascending, in F/u."""
+    """Return the SVG document. `times` has each scene's completion times in ascending order, in F/u."""
     longest = max(each[-1] for each in times.values())
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif"',

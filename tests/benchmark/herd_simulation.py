@@ -1,33 +1,33 @@
-"""What a herd of a thousand nodes does that wants one image at the same moment, in simulated time, against the budgets.
+"""Simulates a thousand nodes that pull one image at the same moment, and compares the result with the budgets.
 
     python -m tests.benchmark.herd_simulation [--nodes N] [--scenes SCENE,...] [--without RULE] [--json] [--plot FILE]
 
 The scenes:
 
-- `cold`: nobody has the image, and the registry gives each connection `--registry` times a node's uplink;
-- `warm`: one node has it;
-- `faulty`: the same, and 5 % of the nodes die meanwhile (half of them silently), and 5 % have a tenth of the uplink;
-- `zones`: cold, in three zones;
-- `leaders`: cold, and the leader is killed twice;
-- `stuck`: cold, and the leader gets nothing for the time that one image takes, twice, though it lives;
-- `late`: cold, the registry takes 9 s to its first byte, and then the leader gets nothing for a while;
-- `very_late`: the same with 14 s, in three zones;
-- `coordinator`: cold, and the image's coordinators are killed;
-- `layers`: warm, an image of eight layers, of which a runtime pulls three at a time;
-- `busy`: cold, three layers of 30 MB on links of 20 Mbit/s, and each agent has 5 % of a core, as the chart requests;
-- `prefetch`: cold, the same image. `--gigabytes 20 --gbit 10` plays a large one on fast links.
+- `cold`: no node has the image, and the registry's rate per connection is `--registry` times a node's uplink.
+- `warm`: one node has the image.
+- `faulty`: warm, while 5 % of the nodes die (half of them silently), and 5 % have a tenth of the uplink.
+- `zones`: cold, in three zones.
+- `leaders`: cold, and the leader is killed twice.
+- `stuck`: cold, and twice the leader stays alive but receives nothing for one F/u.
+- `late`: cold, the registry takes 9 s to its first byte, and then the leader receives nothing for a while.
+- `very_late`: like `late` with 14 s, in three zones.
+- `coordinator`: cold, and the image's coordinators are killed.
+- `layers`: warm, with an image of eight layers, of which a runtime pulls three at a time.
+- `busy`: cold, with three layers of 30 MB on links of 20 Mbit/s. Each agent has 5 % of a core.
+- `prefetch`: cold, with an image of eight layers. `--gigabytes 20 --gbit 10` plays a large one on fast links.
 
-`--without` switches a rule of the coordinators off, to see what it brings:
+`--without` turns off one rule of the coordinators, to show its benefit:
 
-- `heir`: one follower waits to take over from a leader that has nothing, instead of following it until the end;
-- `deposed`: a leader that was replaced leads again if it comes further while its successor has nothing;
-- `contest`: of those that lost a leader the most advanced one leads, not the first that asks;
-- `ration`: a few of those that waited too long go to the registry on their own, not all;
+- `heir`: one follower waits to take over from a leader that has no bytes, instead of following it to the end.
+- `deposed`: a replaced leader leads again if it makes progress while its successor has no bytes.
+- `contest`: when a leader is lost, the follower with the most bytes takes over, not the first that asks.
+- `ration`: only a few of the nodes that waited too long go to the registry without a lease, not all.
 - `crowd`: in a large zone, followers are referred to each other, and wait while the leader makes progress.
 
-Times are in units of F/u: the image's bytes by a node's uplink. `herd_cluster` says what is the product and what is
-played, `herd_flows` what the network is taken to be. Only in `busy` do nodes take time to compute. The herd wants
-the image within 100 ms.
+Times are in units of F/u, the image's size divided by a node's uplink. `herd_cluster` says which parts are real and
+which are simulated, and `herd_flows` describes the network model. Nodes need CPU time only in `busy`. All nodes start
+their pulls within 100 ms.
 """
 
 from __future__ import annotations
@@ -57,15 +57,15 @@ from tests.simulated_time import run
 
 GBIT = 125_000_000.0
 STEPS = 128
-"""In how many steps of time an uplink gives the image once."""
+"""The number of time steps in one F/u."""
 PIECE_STEPS = 512
-"""The same where nodes give each other pieces: one takes some of them."""
+"""The number of time steps in one F/u with pieces, so that one piece takes several steps."""
 SPREAD_S = 0.1
-"""Within what time all nodes begin."""
+"""The time within which all nodes start."""
 PART_FAULTY = 0.05
 SLOWER = 10.0
 ENOUGH = 60.0
-"""After so many F/u a scene is given up."""
+"""The time in F/u after which a scene is abandoned."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ WITHOUT = {"crowd": no_crowd, "heir": no_heir, "deposed": no_return, "contest": 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a scene. Times in F/u, bytes in images, numbers as they are."""
+    """The result of a scene. Times are in F/u, and bytes in copies of the image."""
 
     scene: str
     nodes: int
@@ -166,7 +166,7 @@ class Options(argparse.Namespace):
 
 
 async def play(scene: Scene, options: Options) -> Outcome:
-    """The herd from its first request until the last node has the image."""
+    """Run a scene from the first request until the last node has the image."""
     rng = random.Random(options.seed)
     image_bytes, uplink = int((scene.gigabytes or options.gigabytes) * 1e9), (scene.gbit or options.gbit) * GBIT
     count, size = options.nodes, image_bytes // scene.layers
@@ -245,7 +245,7 @@ async def disturb(
     rng: random.Random,
     unit_s: float,
 ) -> None:
-    """Do to the cluster what the scene says."""
+    """Inject the scene's faults."""
     if scene.faulty:
         deaths = sorted(
             (rng.uniform(0, 2 * unit_s), node) for node in rng.sample(pulling, int(PART_FAULTY * len(pulling)))
@@ -270,7 +270,7 @@ async def disturb(
 
 
 async def leader_at(cluster: Cluster, part: float) -> Node:
-    """Who fetches from the registry once that much of an object has come."""
+    """Wait until a node has fetched this share of an object from the registry, and return that node."""
     while True:
         await asyncio.sleep(cluster.network.step_s)
         for flow in cluster.registry.flows:
@@ -279,7 +279,7 @@ async def leader_at(cluster: Cluster, part: float) -> Node:
 
 
 def show(outcome: Outcome, scene: Scene, options: Options) -> None:
-    """The figures of a scene, beside their budgets."""
+    """Print the figures of a scene next to their budgets."""
     floor = max(1.0, 1 / options.downlink, 0.0 if scene.warm else 1 / options.registry)
     print(f"\n{scene.name}: {outcome.nodes} nodes; the least possible is {floor:g} F/u", flush=True)
     figure("nodes that never got it", outcome.never, "", 0)
@@ -304,15 +304,15 @@ def parse() -> Options:
     parser = argparse.ArgumentParser(description="Simulate a herd and compare it with its budgets.")
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--scenes", default=",".join(scene.name for scene in SCENES))
-    parser.add_argument("--registry", type=float, default=1.0, help="what the registry gives a connection, in uplinks")
+    parser.add_argument("--registry", type=float, default=1.0, help="the registry's rate per connection, in uplinks")
     parser.add_argument("--downlink", type=float, default=1.0, help="a node's downlink, in uplinks")
     parser.add_argument("--gigabytes", type=float, default=1.0, help="the size of the image")
     parser.add_argument("--gbit", type=float, default=1.0, help="a node's uplink")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--without", choices=WITHOUT, help="switch this rule of the coordinators off")
-    parser.add_argument("--pieces", action="store_true", help="nodes give each other pieces")
+    parser.add_argument("--pieces", action="store_true", help="nodes exchange pieces")
     parser.add_argument("--json", action="store_true", help="print JSON instead of text")
-    parser.add_argument("--plot", type=Path, help="draw how many nodes have the image when, as SVG")
+    parser.add_argument("--plot", type=Path, help="plot the share of nodes with the image over time, as SVG")
     return parser.parse_args(namespace=Options())
 
 

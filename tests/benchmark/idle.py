@@ -1,8 +1,8 @@
-"""What an agent costs that has nothing to do: memory, CPU, gossip and a scrape, against the budget.
+"""Measures what an idle agent costs in memory, CPU, gossip traffic and scrape time, and compares that with the budget.
 
-Some agents in one cluster, with everything on; one of them is measured, for `--seconds`, first alone and then with a
-listener on its live feed (an open page). There is no baseline: the budget is what an operator is promised. CPU is that
-of the process in user and kernel mode; on a machine with other work its share is right, a scrape's time is not.
+Several agents run in one cluster with all features on. One of them is measured for `--seconds`, first alone and then
+with a client on its live feed, as with an open page. There is no baseline: the budget is what operators are promised.
+CPU is the process's user and kernel time, which stays accurate on a busy machine, unlike the scrape time.
 
     python -m tests.benchmark.idle [--agents N] [--seconds N]
 """
@@ -31,17 +31,17 @@ CPU_MAX: Final = 0.005
 SCRAPE_S_MAX: Final = 0.020
 SCRAPES: Final = 20
 SETTLE_S: Final = 25.0
-"""By then an agent has loaded all that it loads unasked."""
+"""By this time an agent has loaded everything that it loads without a request."""
 GOSSIP: Final = "skvaller_gossip_bytes_in_total"
 
 
 def resident_bytes(pid: int) -> int:
-    """How much memory it has now."""
+    """Return a process's resident memory."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def library_bytes(name: str) -> int:
-    """How much more memory a process has that loads a library besides what every agent needs."""
+    """Return how much memory importing a library adds to what every agent needs."""
     code = f"""
 import mirror.app
 from pathlib import Path
@@ -54,14 +54,14 @@ print(int(Path("/proc/self/statm").read_text().split()[1]) - int(before.split()[
 
 
 async def share_of_core(pid: int, seconds: float) -> float:
-    """The part of a core that it uses for so long."""
+    """Return the share of a core that a process uses over `seconds`."""
     used, began = cpu_s(pid), time.monotonic()
     await asyncio.sleep(seconds)
     return (cpu_s(pid) - used) / (time.monotonic() - began)
 
 
 async def scrape_s(session: aiohttp.ClientSession, url: str) -> tuple[float, int]:
-    """How long a scrape takes, the median of some, and its bytes."""
+    """Return the median time of several scrapes, and the size of one."""
     took, size = [], 0
     for _ in range(SCRAPES):
         began = time.monotonic()
@@ -72,7 +72,7 @@ async def scrape_s(session: aiohttp.ClientSession, url: str) -> tuple[float, int
 
 
 async def gossip_bytes_per_s(agent: Agent, seconds: float) -> float:
-    """What it receives of gossip for so long."""
+    """Return the rate of gossip traffic that an agent receives over `seconds`."""
     async with aiohttp.ClientSession() as session:
         before = await agent.gauge(session, GOSSIP) or 0.0
         await asyncio.sleep(seconds)
@@ -102,7 +102,7 @@ async def measure(count: int, seconds: float) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="What an idle agent costs.")
-    parser.add_argument("--agents", type=int, default=3, help="how many there are [default: %(default)s]")
+    parser.add_argument("--agents", type=int, default=3, help="the number of agents [default: %(default)s]")
     parser.add_argument("--seconds", type=float, default=20.0, help="how long to measure [default: %(default)s]")
     options = parser.parse_args()
     asyncio.run(measure(options.agents, options.seconds))

@@ -1,13 +1,14 @@
-"""What a lease costs one node that pulls a new image alone: the question to a coordinator, before each object.
+"""Measures what leases cost a node that pulls a new image alone: one request to a coordinator before each object.
 
     python -m tests.benchmark.leases [--objects N] [--rounds N] [--bytes N]
 
-Two nodes ask for new objects, in turns: one is the only member of its cluster, which decides for itself; the other has
-two more members, which coordinate two thirds of its objects from another process. The difference is the lease's. One
-request at a time, on a connection that stays; the registry is Debian's docker-registry. Needs root and the lab's tools.
+Two nodes take turns requesting new objects. One is the only member of its cluster, and so its own coordinator. The
+other has two more members, which coordinate two thirds of its objects from other processes. The difference is the cost
+of the lease. Requests go one at a time over a persistent connection, and the registry is Debian's docker-registry.
+Needs root and the lab's tools.
 
-Then what the question itself takes, on a connection that is there and on one that is made for it, in turns: a node that
-claims seldom, among more members than it probes within the 30 s that such a connection is kept, makes one.
+It then times the claim itself, alternating between an open connection and a new one. A node needs a new one if it
+claims rarely, and the cluster has more members than it probes in the 30 s for which a connection is kept.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ async def main(objects: int, rounds: int, size: int) -> None:
         await start(registry, others, 2)
         for number in range(rounds):
             image = await registry.publish(f"{REPOSITORY}:v{number}", [size + index for index in range(objects)])
-            for who, node in zip(took, (alone, others[0]), strict=True):
-                took[who] += await ask(node, registry, [str(digest) for digest in image.layers()])
-                print(f"round {number + 1}, {who}: p50 {1000 * quantile(took[who], 0.5):.1f} ms so far", flush=True)
+            for side, node in zip(took, (alone, others[0]), strict=True):
+                took[side] += await ask(node, registry, [str(digest) for digest in image.layers()])
+                print(f"round {number + 1}, {side}: p50 {1000 * quantile(took[side], 0.5):.1f} ms so far", flush=True)
         without, with_lease = (1000 * quantile(each, 0.5) for each in took.values())
         figure("an object without a coordinator to ask, p50", without, "ms")
         figure("an object with one, p50", with_lease, "ms")
@@ -75,13 +76,13 @@ async def start(registry: Registry, nodes: Sequence[Node], others: int) -> None:
 
 
 async def ask(node: Node, registry: Registry, digests: Sequence[str]) -> list[float]:
-    """How many seconds each took, from the request until its last byte."""
+    """Fetch the objects on a node, and return the seconds from each request until its last byte."""
     command = [sys.executable, "-m", "tests.benchmark.leases", "--client", registry.name, *digests]
     return list(orjson.loads(await run(*command, namespace=node.namespace, environment={"PYTHONPATH": str(ROOT)})))
 
 
 async def ask_directly(lab: Lab, coordinator: str, questions: int) -> None:
-    """What a member's question takes on a connection that stays, and on a new one."""
+    """Print how long a claim takes on an open connection and on a new one."""
     took: dict[float, list[float]] = {transport.DEALER_IDLE_S: [], -1.0: []}
     async with observer(lab) as node:
 
@@ -94,7 +95,7 @@ async def ask_directly(lab: Lab, coordinator: str, questions: int) -> None:
             began = time.perf_counter()
             asking = asyncio.create_task(node.ask(coordinator, claim, 5))
             with patch.object(transport, "DEALER_IDLE_S", idle_s):
-                await asyncio.sleep(0)  # it is sent
+                await asyncio.sleep(0)  # lets the task send the claim
             assert isinstance(read_verdict(await asking), Lead)
             took[idle_s].append(time.perf_counter() - began)
     stays, new = (1000 * quantile(each, 0.5) for each in took.values())

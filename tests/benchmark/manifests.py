@@ -1,12 +1,15 @@
-"""How long a manifest takes while blobs are sent at full speed: one loop does both, so one must not hold up the other.
+"""Measures manifest latency while blobs are sent at full speed. One event loop does both, and neither may delay the
+other.
 
     python -m tests.benchmark.manifests [--rounds N]
 
-500 requests a second over 200 open connections (an open loop); beside them nothing, a 1 GB blob from the disk cache, or
-one that comes from the disk each time. All take turns. nginx is measured too, and the mirror while nginx sends the cold
-blob: what that costs is the machine's share, since the mirror's process then has nothing to do with the disk.
-The clients have a core of their own, so that what is measured is not their wait for a processor.
-Needs root, gcc, nginx and two cores.
+The load is 500 requests per second over 200 connections (an open loop). It runs alone, next to a 1 GB blob from the
+page cache, and next to one that comes from the disk each time. The servers take turns. nginx is measured too, and so is
+the mirror while nginx sends the cold blob. That last figure is the machine's share of the cost, since the mirror's
+process then does no disk I/O.
+
+The clients have their own core, so that the figures do not include their waits for a processor. Needs root, gcc, nginx
+and two cores.
 """
 
 from __future__ import annotations
@@ -43,10 +46,10 @@ P99_MS = 5.0
 
 
 class ColdDownloads:
-    """Downloads a blob again and again, and drops it from the page cache before each time.
+    """Downloads a blob repeatedly, and drops it from the page cache before each download.
 
-    Not while it is sent: a page that goes between the look at it and its sending makes any server wait for the disk.
-    The kernel drops what nobody has used for long.
+    It does not drop pages during a download, because a page that disappears between the check and the send makes any
+    server wait for the disk. The kernel itself drops only pages that have long been unused.
     """
 
     def __init__(self, client: Path, server: Server, path: str, file: Path) -> None:
@@ -87,7 +90,7 @@ def downloading(client: Path, server: Server, path: str) -> Iterator[None]:
 
 
 def measure(client: Path, each: Server, path: str) -> tuple[float, float, float]:
-    """The median, the 99th percentile and the maximum, in milliseconds."""
+    """Return the median, the 99th percentile and the maximum latency, in milliseconds."""
     numbers = map(str, (CONNECTIONS, REQUESTS_PER_S, SECONDS, each.port))
     command: list[str | Path] = [*APART, client, *numbers, path]
     output = subprocess.run(command, check=True, capture_output=True, text=True, timeout=RUN_S).stdout

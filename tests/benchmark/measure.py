@@ -1,8 +1,8 @@
-"""What the benchmarks of the data plane share: a quiet network, the servers, the clients, the CPU, the table.
+"""Shared code of the data path benchmarks: an isolated network, the servers and clients, CPU accounting and the report.
 
-Everything runs in a network namespace of its own with reno as congestion control: what clouds set (bbr) paces even the
-loopback device, and then measures its own timers. Both sides of a comparison run in the same minute, in turns, and
-their ratio is what counts; a machine that does other things as well moves both.
+Everything runs in its own network namespace with Reno congestion control. BBR, the default in clouds, paces even the
+loopback device, so a benchmark would measure its timers. Both sides of a comparison take turns within the same minute,
+and their ratio is what matters, since other work on the machine affects both.
 """
 
 from __future__ import annotations
@@ -36,15 +36,16 @@ MANIFEST = b'{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.
 START_S = 20.0
 RUN_S = 60.0
 APART = ("taskset", "--cpu-list", str(max(os.sched_getaffinity(0))))
-"""In front of a client that measures latency: it stays on one core. When all cores are busy, it would else wait for the
-end of a server's time slice, some milliseconds, whoever the server is."""
+"""A command prefix that pins a latency client to one core. With all cores busy it would otherwise wait some
+milliseconds for the end of a server's time slice, whichever server is measured.
+"""
 BESIDE = (*APART, "nice", "-n", "19")
-"""In front of a client that makes load while another one measures: on the same core, which it leaves to that one."""
+"""A command prefix for a load client. It shares the latency client's core, at the lowest priority."""
 _INSIDE = "SKVALLER_BENCHMARK_NAMESPACE"
 
 
 def in_quiet_network(module: str) -> None:
-    """Go on in a network namespace with reno; starts this program again (as root) if it is not in one."""
+    """Set up a network namespace with Reno. If this program is not in one yet, restart it in one, which needs root."""
     if _INSIDE not in os.environ:
         command = ["unshare", "--net", sys.executable, "-m", module, *sys.argv[1:]]
         os.execvpe(command[0], command, {**os.environ, _INSIDE: "1"})
@@ -54,7 +55,7 @@ def in_quiet_network(module: str) -> None:
 
 @contextlib.contextmanager
 def workshop() -> Iterator[Path]:
-    """A directory for blobs and programs, on the disk, removed in the end."""
+    """Yield a temporary directory on disk for blobs and programs."""
     with tempfile.TemporaryDirectory(prefix="skvaller-benchmark-") as name:
         yield Path(name)
 
@@ -75,7 +76,7 @@ def compile_go(directory: Path) -> Path:
 
 
 def make_blob(layout: Path, size: int, seed: int) -> Digest:
-    """A blob of pseudo-random bytes in an image layout."""
+    """Write a blob of pseudo-random bytes into an image layout."""
     directory = layout / "blobs" / "sha256"
     directory.mkdir(parents=True, exist_ok=True)
     block = random.Random(seed).randbytes(MEGABYTE)
@@ -93,7 +94,7 @@ def make_blob(layout: Path, size: int, seed: int) -> Digest:
 
 
 def make_manifest(layout: Path) -> Digest:
-    """A manifest of 2 KB in an image layout."""
+    """Write a manifest of 2 KB into an image layout."""
     digest = Digest.of(MANIFEST)
     (layout / "blobs" / "sha256" / digest.hex).write_bytes(MANIFEST)
     return digest
@@ -101,21 +102,21 @@ def make_manifest(layout: Path) -> Digest:
 
 @dataclass
 class Server:
-    """A server under test: its process, and the port on the loopback address where it answers."""
+    """A server under test: its process and its loopback port."""
 
     name: str
     port: int
     process: subprocess.Popen[bytes]
 
     def cpu_s(self) -> float:
-        """The CPU seconds of all threads of its processes until now."""
+        """Return the CPU seconds that all threads of the server's processes have used."""
         return (
             sum(_thread_ns(task) for pid in _tree(self.process.pid) for task in Path(f"/proc/{pid}/task").iterdir())
             / 1e9
         )
 
     def stop(self) -> None:
-        """End it, and what it started."""
+        """Stop the server and its children."""
         os.killpg(self.process.pid, signal.SIGTERM)
         try:
             self.process.wait(5)
@@ -161,7 +162,7 @@ def server(name: str, port: int, *command: str | Path) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def nginx(name: str, port: int, directory: Path, location: str, extra: str = "") -> Iterator[Server]:
-    """An nginx of one worker with sendfile, set up for its best."""
+    """Run an nginx with one worker and sendfile, tuned for its best performance."""
     if shutil.which("nginx") is None:
         raise SystemExit("nginx is missing: apt install nginx-light")
     home = directory / name.replace(" ", "-")
@@ -181,7 +182,7 @@ def nginx(name: str, port: int, directory: Path, location: str, extra: str = "")
 
 @contextlib.contextmanager
 def agent(name: str, port: int, layout: Path) -> Iterator[Server]:
-    """An agent as it is installed, with an image layout as its store; its log goes to a file beside that."""
+    """Run a complete agent with an image layout as its store. Its log goes to a file next to the layout."""
     secret, log = layout.parent / "secret", layout.parent / "log"
     secret.touch(mode=0o600)
     secret.write_text(secrets.token_hex(32))
@@ -201,19 +202,19 @@ def agent(name: str, port: int, layout: Path) -> Iterator[Server]:
 
 @dataclass
 class Figures:
-    """What was measured of one server: GB/s and CPU-seconds per GB, one entry a round."""
+    """One server's measurements: GB/s and CPU-seconds per GB, with one entry per round."""
 
     rate: list[float] = field(default_factory=list)
     cpu: list[float] = field(default_factory=list)
 
     @property
     def gb_per_s(self) -> float:
-        """The median."""
+        """The median rate."""
         return statistics.median(self.rate)
 
     @property
     def cpu_s_per_gb(self) -> float:
-        """The median."""
+        """The median CPU cost."""
         return statistics.median(self.cpu)
 
 
@@ -224,7 +225,7 @@ def download_endlessly(client: Path, server: Server, path: str) -> subprocess.Po
 
 
 def download(client: Path, server: Server, path: str, connections: int, downloads: int) -> tuple[float, float]:
-    """GB/s, and CPU-seconds of the server per GB."""
+    """Run the download client. Return GB/s, and the server's CPU-seconds per GB."""
     before = server.cpu_s()
     command: list[str | Path] = [client, str(connections), str(downloads), str(server.port), path]
     output = subprocess.run(command, check=True, capture_output=True, text=True, timeout=RUN_S).stdout
@@ -233,7 +234,7 @@ def download(client: Path, server: Server, path: str, connections: int, download
 
 
 def compare(servers: Sequence[Server], rounds: int, run: Callable[[Server], tuple[float, float]]) -> dict[str, Figures]:
-    """Let servers take turns, `rounds` times after one that does not count."""
+    """Measure the servers in turns, for one warm-up round and then `rounds` rounds."""
     figures = {each.name: Figures() for each in servers}
     for number in range(rounds + 1):
         for each in servers:
@@ -245,27 +246,27 @@ def compare(servers: Sequence[Server], rounds: int, run: Callable[[Server], tupl
 
 
 class Report:
-    """Prints lines, and remembers whether every figure kept to its budget."""
+    """Prints results, and records whether every figure met its budget."""
 
     def __init__(self) -> None:
         self.kept = True
 
     def figures(self, title: str, figures: dict[str, Figures]) -> None:
-        """What was measured, as a table."""
+        """Print the measurements as a table."""
         print(f"\n{title}\n{'':24}{'GB/s':>8}{'CPU-s/GB':>10}")
         for name, each in figures.items():
             print(f"{name:24}{each.gb_per_s:8.2f}{each.cpu_s_per_gb:10.3f}", flush=True)
 
     def at_least(self, what: str, value: float, budget: float) -> None:
-        """A figure that must not be smaller than its budget."""
+        """Print a figure that must not be below its budget."""
         self._line(what, value, f">= {budget:g}", kept=value >= budget)
 
     def at_most(self, what: str, value: float, budget: float) -> None:
-        """A figure that must not be larger than its budget."""
+        """Print a figure that must not exceed its budget."""
         self._line(what, value, f"<= {budget:g}", kept=value <= budget)
 
     def end(self) -> NoReturn:
-        """End the program: 0 when all budgets were kept."""
+        """Exit with 0 if all budgets were met, else with 1."""
         sys.exit(0 if self.kept else 1)
 
     def _line(self, what: str, value: float, budget: str, *, kept: bool) -> None:

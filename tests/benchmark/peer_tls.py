@@ -1,9 +1,9 @@
-"""What TLS between nodes costs: a blob of 1 GB through two real agents, with and without.
+"""Measures the cost of TLS between nodes, by sending a 1 GB blob through two real agents with and without it.
 
     python -m tests.benchmark.peer_tls [--rounds N]
 
-The two pairs take turns. Printed are the rate and the CPU of each side per byte (medians), and the ratios: what is paid
-for encryption. Needs root and gcc.
+The two pairs take turns. It prints the median rate, each side's median CPU per byte, and the ratios between the pairs.
+Needs root and gcc.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, agents, warm
 
 
 def certificates(directory: Path) -> dict[str, Path]:
-    """The settings of agents that speak TLS to each other."""
+    """Create a certificate, and return the settings that turn on TLS between agents."""
     files = {f"peer-{name}": directory / f"{name}.pem" for name in ("certificate", "key", "authority")}
     authority = trustme.CA()
     issued = authority.issue_cert("peer")
@@ -31,7 +31,7 @@ def certificates(directory: Path) -> dict[str, Path]:
 
 
 def cost(client: Path, pair: list[Server], path: str) -> tuple[float, float, float]:
-    """What one GB takes: seconds, and the CPU-seconds of the agent that gives it and of the one that takes it."""
+    """Return the seconds for one GB, and the CPU-seconds of the uploading and of the downloading agent."""
     before = pair[HOLDER].cpu_s()
     rate, taking_s = download(client, pair[ASKED], path, 1, 1)
     return 1 / rate, pair[HOLDER].cpu_s() - before, taking_s
@@ -54,7 +54,7 @@ def main(rounds: int) -> None:
                 costs[name].append(cost(client, pair, PATH.format(digest)))
     medians = {name: [*map(statistics.median, zip(*rows[1:], strict=True))] for name, rows in costs.items()}
     for name, (took_s, giving_s, taking_s) in medians.items():
-        print(f"{name:6} {1 / took_s:6.2f} GB/s  {giving_s:6.2f} and {taking_s:6.2f} CPU-s/GB (giving, taking)")
+        print(f"{name:6} {1 / took_s:6.2f} GB/s  {giving_s:6.2f} and {taking_s:6.2f} CPU-s/GB (uploader, downloader)")
     ratios = [after / before for before, after in zip(medians["http"], medians["https"], strict=True)]
     print(f"TLS takes {ratios[0]:.1f} times as long, {ratios[1]:.1f} and {ratios[2]:.1f} times the CPU")
 

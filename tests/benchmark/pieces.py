@@ -1,10 +1,10 @@
-"""What a roll-out in pieces costs agents, against the chain of a small zone and the tree of the first release.
+"""Compares the cost of a rollout in pieces with the chain of a small zone and with the tree of the first release.
 
     python -m tests.benchmark.pieces [--mbit N,N,...] [--megabytes N] [--takers N] [--rounds N]
 
-One agent has a layer, others get it at the same moment, each over a link of `--mbit` in each direction. Their clients
-are curl. Printed are, for each speed, the medians of each way: how long the slowest took, in units of F/u (the layer
-by a link), and the CPU of all agents for each GB that was delivered. Needs root and the lab's tools.
+One agent has a layer, and `--takers` others download it at the same moment, each over a link of `--mbit` in each
+direction. Their clients are curl. For each speed and method it prints two medians: the slowest node's time in units of
+F/u (the layer's time over one link), and the CPU of all agents per GB delivered. Needs root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 SEEN_S = 20.0
 SETTLE_S = 6.0
-"""What an agent does in this time after its start is not what a roll-out costs."""
+"""The wait before measuring, so that an agent's startup work is not counted."""
 FETCH_S = 300.0
 
 
 async def measure(lab: Lab, registry: Registry, nodes: list[Node], image: Image, code: Path) -> tuple[float, float]:
-    """How many seconds the slowest took with such agents, and CPU seconds for each GB."""
+    """Run one rollout with the agents of `code`. Return the slowest node's seconds, and the CPU-seconds per GB."""
     seeds = f"{nodes[0].address}:{ROUTER_PORT}"
     agents = []
     for number, node in enumerate(nodes):
@@ -62,14 +62,14 @@ async def measure(lab: Lab, registry: Registry, nodes: list[Node], image: Image,
 
 
 async def fetch(node: Node, registry: Registry, path: str) -> None:
-    """As a runtime that keeps nothing."""
+    """Download an object through the node's agent and discard it."""
     url = f"http://127.0.0.1:{CLIENT_PORT}/v2/lib/app/{path}?ns={registry.name}"
     command = ("curl", "--silent", "--fail", "--output", "/dev/null", "--header", f"Accept: {OCI_MANIFEST}", url)
     await run(*command, namespace=node.namespace, timeout_s=FETCH_S)
 
 
 async def main(options: argparse.Namespace) -> None:
-    """Measure the ways by turns, and print."""
+    """Measure the methods in turns, and print the medians."""
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test")
         nodes = await lab.add_machines(1 + options.takers)

@@ -1,13 +1,14 @@
-"""All nodes prefetch an image: what it costs the registry, how long it takes, and how long pods wait meanwhile.
+"""Measures a prefetch on all nodes: its cost to the registry, its duration, and how much it delays pods.
 
     python -m tests.benchmark.prefetch [--nodes N] [--old N] [--megabytes N] [--containerd NAME]
 
-Real containerds and agents: `--nodes` nodes with the containerd called NAME (`tests.lab.fetch_containerd`), and
-`--old` with the one on PATH. `skvaller prefetch` has them fetch a public image, and then a private one with
-credentials from a file; afterwards a container is made from each on every node, with the registries stopped.
-Then one node after the other prefetches a large layer, and a pod on it pulls a small image meanwhile (all nodes share
-this machine's disk, and would wait for each other). Baseline: a pod on a node that fetches nothing pulls one at the
-same moment. Needs root and the lab's tools.
+The containerds and agents are real: `--nodes` nodes have the containerd called NAME (`tests.lab.fetch_containerd`), and
+`--old` nodes the one on PATH. `skvaller prefetch` makes them fetch a public image, and then a private one with
+credentials from a file. Afterwards every node creates a container from each image, with the registries stopped.
+
+The nodes also prefetch a large layer while a pod on the same node pulls a small image. They do so one after another,
+because they share this machine's disk. The baseline is a simultaneous pull on a node that prefetches nothing. Needs
+root and the lab's tools.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LOGIN = Login("ann", "secret")
 LONGER_S_MAX = 0.3
 SETTLE_S = 2.0
 MBIT = 400
-"""Of each node's link: what is fetched takes long enough that pods meet it."""
+"""The speed of each node's link, which makes a prefetch last long enough to overlap with a pod's pull."""
 
 
 async def main(nodes: int, old: int, megabytes: int, containerd: str) -> None:
@@ -74,7 +75,7 @@ async def main(nodes: int, old: int, megabytes: int, containerd: str) -> None:
 
 
 async def add_newer(lab: Lab, count: int, programs: Path) -> list[Node]:
-    """Nodes with the containerd in a directory."""
+    """Add nodes that run the containerd in the directory `programs`."""
     nodes = await lab.add_machines(count)
     path = {"PATH": f"{programs}:{os.environ['PATH']}"}
     for node in nodes:
@@ -89,8 +90,8 @@ def limit() -> tuple[str, ...]:
 
 
 async def prefetch(agent: Agent, image: str, *nodes: str) -> float:
-    """Have all nodes, or these, fetch an image; returns how long the slowest took."""
-    words = (
+    """Prefetch an image on these nodes, or by default on all. Return the slowest node's seconds."""
+    arguments = (
         "prefetch",
         "--wait",
         "--json",
@@ -101,8 +102,8 @@ async def prefetch(agent: Agent, image: str, *nodes: str) -> float:
         *(("--nodes", ",".join(nodes)) if nodes else ()),
         image,
     )
-    said = await agent.node.run(*COMMAND, *words, environment={"PYTHONPATH": str(ROOT)})
-    answers = json.loads(said)["nodes"]
+    printed = await agent.node.run(*COMMAND, *arguments, environment={"PYTHONPATH": str(ROOT)})
+    answers = json.loads(printed)["nodes"]
     assert all(node["state"] == "done" for node in answers), answers
     return max(node["seconds"] for node in answers)
 
@@ -135,7 +136,7 @@ async def measure_pods(idle: Agent, agents: Sequence[Agent], registry: Registry,
 
 
 async def is_pulling(agent: Agent) -> bool:
-    """Whether layers of a prefetched image come to a node now."""
+    """Return whether the node is downloading layers of a prefetched image now."""
     answer = json.loads((await agent.probe("-/prefetch?here"))[:-3])
     return any(each["state"] == "pulling" and each["bytes_done"] for each in answer["here"])
 

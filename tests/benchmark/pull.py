@@ -1,10 +1,10 @@
-"""How long a containerd takes to pull an image from the registry, and from a peer through the mirror.
+"""Measures how long containerd takes to pull an image from the registry, and from a peer through the mirror.
 
     python -m tests.benchmark.pull [--rounds N] [--megabytes N] [--mbit N]
 
-Baseline: the same containerd, fresh each time, pulling the same image from the registry without a mirror. The link to
-the registry is limited (`--mbit`, by traffic control), as a link that leaves a site is; nodes reach each other at the
-speed of this machine. Each round runs both, one after the other. Needs root and the lab's tools.
+The baseline is a fresh containerd that pulls the same image from the registry without a mirror. Traffic control limits
+the link to the registry to `--mbit`, like a site's uplink. Nodes reach each other at the speed of this machine. Each
+round runs both pulls, one after the other. Needs root and the lab's tools.
 """
 
 from __future__ import annotations

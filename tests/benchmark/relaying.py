@@ -1,9 +1,9 @@
-"""A blob of 1 GB from another node: two real agents, against Go's reverse proxy and nginx in front of an nginx.
+"""Compares relaying a 1 GB blob through two real agents with Go's reverse proxy and nginx, each in front of an nginx.
 
     python -m tests.benchmark.relaying [--rounds N] [--code CHECKOUT]
 
-The CPU is that of both sides, the one that gives and the one that relays. The client is curl, and `no relay` shows the
-most that it takes: it asks the giving nginx itself. Needs root, curl, go and nginx.
+The CPU figure covers both the server and the relay. The client is curl. `no relay` shows its maximum rate, from the
+source nginx directly. Needs root, curl, go and nginx.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ RATE_MIN, CPU_MAX = 2.5, 0.35
 
 
 def curl(port: int, path: str, working: list[Server]) -> tuple[float, float]:
-    """GB/s, and the CPU-seconds per GB of those that work for it."""
+    """Download the blob. Return GB/s, and the CPU-seconds per GB of the servers in `working`."""
     before = sum(each.cpu_s() for each in working)
     command = ["curl", "-sf", "-o", "/dev/null", "-w", "%{size_download} %{time_total}", f"127.0.0.1:{port}{path}"]
     size, seconds = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()

@@ -54,17 +54,19 @@ if TYPE_CHECKING:
 
 PACKAGES = ("numpy", "pandas", "scipy", "scikit-learn", "matplotlib", "pyarrow")
 IMPORTED = 2
-"""The container imports so many of the packages."""
+"""The number of packages that the container imports."""
 PYTHON = Path(sys.executable).resolve()
 LOGIN = Login("ann", "secret")
 SOONER_MIN, MEDIAN_SOONER_MIN = 3, 8
-"""How many times sooner the later pods are to start: in each run, and in the median run."""
+"""The goals for how many times sooner the later pods start: in every run, and in the median run."""
 START_S_MAX = 900.0
 WAYS = {False: "baseline", True: "following"}
 
 
 class Wait(NamedTuple):
-    """What a pod waits for. With following, `pull_s` is the rest of the staging; no prefetching shortens `start_s`."""
+    """A pod's waiting time. With following, `pull_s` is the rest of the staging. No prefetching can shorten
+    `start_s`.
+    """
 
     pull_s: float
     start_s: float
@@ -118,7 +120,7 @@ async def update(
         if options.registry_mbit:
             for node in nodes:
                 await limit_registry(lab, node, options.registry_mbit)
-        await asyncio.to_thread(os.sync)  # or the first layer that is flushed pays for the set-up
+        await asyncio.to_thread(os.sync)  # otherwise the first layer's fsync would also flush the setup's writes
         registry.forget()
         waits = []
         for node, (made, container) in zip(nodes, running, strict=True):
@@ -157,9 +159,9 @@ async def first_work(node: Node, made: cri.Pod, image: str, modules: Sequence[st
     await call(node, "StartContainer", created.container_id)
 
     async def works() -> bool:
-        said = (node.directory / "new.log").read_text()
-        assert " stderr " not in said, said
-        return "is working" in said
+        log = (node.directory / "new.log").read_text()
+        assert " stderr " not in log, log
+        return "is working" in log
 
     await until(works, START_S_MAX)
 

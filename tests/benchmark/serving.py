@@ -1,9 +1,8 @@
-"""Serving what an agent has, from the disk cache, against nginx with sendfile.
+"""Compares an agent that serves blobs from the page cache with nginx and sendfile.
 
     python -m tests.benchmark.serving [--rounds N]
 
-The product side is an agent as it is installed, with its rules, its metrics and its log.
-Needs root, gcc and nginx.
+The agent is complete, with its rules, metrics and log. Needs root, gcc and nginx.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ def main(rounds: int) -> None:
 
 
 def run_one(client: Path, paths: dict[str, str], connections: int, downloads: int, each: Server) -> tuple[float, float]:
-    """One turn of a server."""
+    """Measure one round of one server."""
     return download(client, each, paths[each.name], connections, downloads)
 
 

@@ -1,11 +1,11 @@
-"""What an agent of a large cluster takes of memory: one process, measured whole, for each size of cluster.
+"""Measures the total memory of one agent process for each cluster size.
 
     python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...]
 
-Each process is an agent with everything on, whose containerd is away, and which is told the records and the sets of
-the other members as gossip would tell them; these are not there. So it is memory that is measured and nothing else:
-what gossip costs in motion is measured by `idle --agents` with agents that are there, and beyond that by
-`skvaller simulate`. Objects are drawn as in `gossip_index`, and there are twenty times as many as each node has.
+The agent has all features on, and no running containerd. It is fed the records and sets of the other members as gossip
+would deliver them, but those members do not run. So only memory is measured. `idle --agents` measures the cost of
+running gossip with real agents, and `skvaller simulate` does for larger clusters. Objects are drawn as in
+`gossip_index`, from twenty times as many as each node has.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
 CLUSTERS: Final = ("2x20", "50x400", "500x500", "1000x1000", "2000x1000")
 VARIETY: Final = 20
 LIMIT_BYTES: Final = 512 * 2**20
-"""The chart's."""
+"""The chart's memory limit."""
 SETTLE_S: Final = 2.0
 FACES: Final = ("client", "peer", "publish", "router", "metrics")
 
 
 async def measure(nodes: int, objects: int, directory: Path) -> None:
-    """Run the agent, tell it of the others, and print what it takes."""
+    """Run the agent, feed it the other members, and print its memory."""
     ports = dict(zip((f"{face}_port" for face in FACES), free_ports(len(FACES)), strict=True))
     secret = directory / "secret"
     secret.write_bytes(os.urandom(32))
@@ -72,7 +72,7 @@ async def measure(nodes: int, objects: int, directory: Path) -> None:
     assert pairs == (nodes - 1) * objects
     print(f"{nodes} nodes, {objects} objects on each, {pairs} pairs", flush=True)
     figure("memory of the agent, resident", memory_bytes() / 1e6, "MB", LIMIT_BYTES / 1e6)
-    figure("before it knew of anybody", alone / 1e6, "MB", 75)
+    figure("before it knew any members", alone / 1e6, "MB", 75)
     os.kill(os.getpid(), signal.SIGTERM)
     await agent
 

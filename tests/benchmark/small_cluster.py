@@ -1,4 +1,4 @@
-"""A few real agents on the loopback address, each with the content directory of a containerd that is not there."""
+"""Runs a few real agents on loopback, each with a containerd content directory but no containerd."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ HOLDER, ASKED = 0, 1
 REGISTRY_PORT = 9001
 KNOWN_S = 30.0
 PATH = "/v2/registry.test/lib/app/blobs/{}"
-"""As podman asks. What containerd asks for again and again without keeping it, an agent takes for corrupt."""
+"""The path as podman sends it. If containerd requested a blob repeatedly without storing it, an agent would suspect
+corruption.
+"""
 
 
 @contextlib.contextmanager
 def agents(
     home: Path, code: Path, port: int, *, count: int, pairs: int, settings: Mapping[str, object] | None = None
 ) -> Iterator[list[Server]]:
-    """Agents of the code in a checkout, with `content0` and so on in `home`; the one that is asked knows of `pairs`."""
+    """Run `count` agents of the checkout `code`, with the directories `content0` and so on in `home`.
+
+    Wait until the agent `ASKED` knows `pairs` (object, holder) pairs.
+    """
     (home / "secret").touch(mode=0o600)
     (home / "secret").write_text(secrets.token_hex(32))
     with contextlib.ExitStack() as stack:
@@ -59,12 +64,12 @@ def agents(
 
 
 def warm(content: Path, digest: Digest) -> None:
-    """Bring a blob into the page cache, from which some machines soon drop what is not used."""
+    """Read a blob into the page cache, because some machines quickly drop unused pages."""
     subprocess.run(["cat", content / "blobs" / "sha256" / digest.hex], check=True, stdout=subprocess.DEVNULL)
 
 
 def known_pairs(port: int) -> float:
-    """How many objects an agent knows to be somewhere, as its metrics tell."""
+    """Return the number of (object, holder) pairs that an agent knows, from its metrics."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     connection.request("GET", "/metrics")
     lines = connection.getresponse().read().decode().splitlines()

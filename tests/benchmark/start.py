@@ -1,7 +1,7 @@
-"""How long an agent takes until it answers pulls, on little CPU and with very many objects in its node's containerd.
+"""Measures how long an agent takes to become ready, with little CPU and very many objects in containerd.
 
-The baseline is an agent with few. Both get `--cpu` of a core, one after the other, through a control group, so it needs
-root. containerd itself is not there: its content directory is all that is needed to start.
+The baseline is an agent with few objects. They run one after the other, each limited to `--cpu` of a core by a cgroup,
+which needs root. containerd itself does not run, since the agent needs only its content directory to start.
 
     python -m tests.benchmark.start [--objects N] [--cpu PART]
 """
@@ -41,7 +41,7 @@ def make_objects(directory: Path, count: int) -> None:
 
 
 async def gets(session: aiohttp.ClientSession, url: str) -> str | None:
-    """What a page says; None when it does not answer."""
+    """Return a page's text, or None unless the response is 200."""
     try:
         async with session.get(url) as response:
             return await response.text() if response.status == 200 else None
@@ -64,7 +64,7 @@ async def measure(objects: int, cpu: float) -> None:
             "registries-dir": directory / "certs.d",
         }
         flags += [text for place, path in places.items() for text in (f"--{place}", str(path))]
-        # As after an installation, which compiles: what Python compiled at this start is there at the next.
+        # Compile the bytecode in advance, as an installation does, so that the measured start does not compile.
         environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
         environment["PYTHONPYCACHEPREFIX"] = str(Path(tempfile.gettempdir()) / "skvaller-start-bytecode")
         command = (sys.executable, "-m", "mirror", "serve", "--name", "agent", "--store", "containerd", *flags)
@@ -87,7 +87,7 @@ async def measure(objects: int, cpu: float) -> None:
                     async with asyncio.timeout(LISTED_S_MAX):
                         while known not in (await gets(session, f"http://127.0.0.1:{ports['metrics']}/metrics") or ""):
                             await asyncio.sleep(1)
-                    figure("all of them told to the cluster after", time.monotonic() - began, "s")
+                    figure("all of them advertised after", time.monotonic() - began, "s")
                     figure("memory, resident", resident_bytes(agent.pid) / 1e6, "MB")
         finally:
             agent.kill()
@@ -95,14 +95,14 @@ async def measure(objects: int, cpu: float) -> None:
 
 
 async def compare(objects: int, cpu: float) -> None:
-    """Few objects, then many."""
+    """Measure with few objects, then with many."""
     for count in (FEW, objects):
         await measure(count, cpu)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="How long an agent takes to start.")
-    parser.add_argument("--objects", type=int, default=100_000, help="how many there are [default: %(default)s]")
+    parser.add_argument("--objects", type=int, default=100_000, help="the number of objects [default: %(default)s]")
     parser.add_argument("--cpu", type=float, default=0.05, help="the part of a core [default: %(default)s]")
     options = parser.parse_args()
     asyncio.run(compare(options.objects, options.cpu))

@@ -1,9 +1,9 @@
-"""A real agent fetches a blob of 1 GB, for one reader and for eight, against Go's reverse proxy.
+"""Compares a real agent that fetches a 1 GB blob, for one reader and for eight, with Go's reverse proxy.
 
     python -m tests.benchmark.transfers [--rounds N]
 
-The agent asks its source once and spools what comes; Go fetches once for each reader. For a single reader it passes
-on a peer's bytes without the spool. The CPU is that of the side that fetches. Needs root, gcc, go and nginx.
+The agent requests the blob once and spools it, while Go fetches it once per reader. For a single reader the agent
+relays a peer's bytes without the spool. The CPU figure is that of the fetching side. Needs root, gcc, go and nginx.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def main(rounds: int) -> None:
 
             def run(each: Server) -> tuple[float, float]:
                 if each is sides[0]:
-                    time.sleep(LINGER_S + 1)  # or the next round is answered from the spool
+                    time.sleep(LINGER_S + 1)  # otherwise the next round would be served from the spool
                 warm(content, digest)
                 return download(client, each, PATH.format(digest), connections, downloads)  # noqa: B023 (called here)
 
