@@ -1,4 +1,4 @@
-"""Whatever a registry or a peer sends: clients get right bytes, or are sent on, and no traceback reaches the log."""
+"""Whatever a registry or a peer sends, clients get the right bytes or an error, and no traceback reaches the log."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ HEADERS = st.lists(
     max_size=6,
 )
 ANSWERS = st.tuples(STATUSES | st.just(200), HEADERS, BODIES, st.booleans())
-"""Status, headers, body, and whether the right length is told."""
+"""A response: its status, headers and body, and whether it has a correct Content-Length."""
 
 ASKED = [
     ("GET", "/v2/lib/app/manifests/v1?ns=registry.test"),
@@ -105,7 +105,7 @@ Answer = tuple[int, list[tuple[str, str]], bytes, bool]
 
 
 class Mirror:
-    """Tags as the registry says; objects from a peer, then from the registry."""
+    """A minimal mirror. It resolves tags at the registry, and fetches objects from a peer or else the registry."""
 
     def __init__(self, peers: Peers, upstream: Upstream) -> None:
         self._upstream = upstream
@@ -122,13 +122,13 @@ class Mirror:
 
 
 def behind_a_cache(url: str) -> Registries:
-    """A registry, and before it a cache at the same place, where runtimes may log in."""
+    """Return a registry with a cache in front, both at the same server. Runtimes may log in at the cache."""
     hosts = ExistingHosts((Endpoint(f"{url}/cache", lets_log_in=True),), Endpoint(url))
     return Registries({}, {"registry.test": hosts})
 
 
 async def pulled(answers: list[Answer]) -> list[tuple[str, str, int, bytes]]:
-    """What clients of a mirror get while its registry, which is its peer and a cache too, answers in turn like this."""
+    """Return what clients get from a mirror whose registry, peer and cache all cycle through these responses."""
     count = 0
 
     async def answer(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -163,7 +163,7 @@ async def pulled(answers: list[Answer]) -> list[tuple[str, str, int, bytes]]:
 
 @contextmanager
 def logged() -> Iterator[list[str]]:
-    """The errors, and whatever comes with a traceback."""
+    """Collect the log records that are errors or have a traceback."""
     found: list[str] = []
 
     class Handler(logging.Handler):
@@ -180,8 +180,8 @@ def logged() -> Iterator[list[str]]:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def hasty() -> Iterator[None]:
-    """Silence is waited for briefly: it is one of the answers."""
+def short_read_timeout() -> Iterator[None]:
+    """Shorten the read timeout, because some of the responses stall."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(upstream_module, "READ_TIMEOUT_S", 0.2)
         yield
@@ -192,7 +192,7 @@ def hasty() -> Iterator[None]:
 @example([(200, [], BLOB, True)])
 @example([(200, [("Content-Type", "\x1f")], BLOB, False)])
 @settings(deadline=None, max_examples=40)
-def test_no_answer_of_a_registry_or_peer_gets_through_wrong_or_leaves_a_traceback(answers: list[Answer]) -> None:
+def test_no_response_of_a_registry_or_peer_causes_wrong_bytes_or_a_traceback(answers: list[Answer]) -> None:
     with logged() as errors, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         got = runner.run(pulled(answers))
     assert errors == []

@@ -1,4 +1,6 @@
-"""A file or page means the same however it was saved: each format that is read, in seeded variants of a clean one."""
+"""Every file format that the agent reads parses the same with extra comments, blank lines, CRLF or a byte order
+mark.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +84,7 @@ def of_registries(file: Path) -> object:
 
 
 def of_secret(file: Path) -> object:
-    """What a clean file lets in, this one does too."""
+    """Return the keys that a secret file accepts. An edited file must accept all keys of the clean one."""
     secret = ClusterSecret.from_file(file)
     return secret.curve_keys()[1 if secret.remark else 0 :]
 
@@ -103,23 +105,23 @@ FORMATS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
 }
 
 
-def saved_otherwise(text: str, chance: random.Random) -> bytes:
-    """The same lines with comments and empty ones between them, other line ends, and a mark in front."""
+def saved_otherwise(text: str, rng: random.Random) -> bytes:
+    """Return the lines with random comments and blank lines between them, other line endings, and maybe a BOM."""
     lines = []
     for line in text.strip().split("\n"):
-        lines += chance.choices(["", " ", "\t", *COMMENTS], k=chance.randrange(3))
-        lines.append(line + chance.choice(["", " ", "\t"]))
-    end = chance.choice(["\n", "\r\n"])
-    return (chance.choice(["", "\ufeff"]) + end.join(lines) + chance.choice(["", end, end * 2])).encode()
+        lines += rng.choices(["", " ", "\t", *COMMENTS], k=rng.randrange(3))
+        lines.append(line + rng.choice(["", " ", "\t"]))
+    end = rng.choice(["\n", "\r\n"])
+    return (rng.choice(["", "\ufeff"]) + end.join(lines) + rng.choice(["", end, end * 2])).encode()
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_file_means_the_same_however_it_was_saved(name: str, tmp_path: Path) -> None:
-    place, clean, read = FORMATS[name]
-    file = tmp_path / place
+def test_a_file_parses_the_same_however_it_was_saved(name: str, tmp_path: Path) -> None:
+    path, clean, read = FORMATS[name]
+    file = tmp_path / path
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(clean)
-    meaning = read(file)
+    expected = read(file)
     for seed in SEEDS:
         file.write_bytes(saved_otherwise(clean, random.Random(seed)))
-        assert read(file) == meaning, f"seed {seed}: {file.read_bytes()!r}"
+        assert read(file) == expected, f"seed {seed}: {file.read_bytes()!r}"

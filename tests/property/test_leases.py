@@ -1,4 +1,4 @@
-"""A coordinator under any sequence of claims, renewals, releases and deaths: what it promises whatever happens."""
+"""A coordinator keeps its guarantees under any sequence of claims, renewals, releases and node failures."""
 
 from __future__ import annotations
 
@@ -44,24 +44,25 @@ waited = st.sampled_from([0.0, 1.0, STRANDED_S, PATIENCE_S - 1, PATIENCE_S, PATI
 
 
 class Coordinator(RuleBasedStateMachine):
-    """One object of a coordinator, beside the least that must be known to judge what it says."""
+    """Drives the real `Leases` for one object, next to a minimal model that checks each of its verdicts."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 100.0
         self.gone: set[str] = set()
         self.leases = Leases(lambda name: name not in self.gone, lambda: False)
-        self.leader: str | None = None  # who was given the lease last, and did not give it back
-        self.offset = 0  # how far that one was, as it said last
+        self.leader: str | None = None  # the member that got the lease last and has not released it
+        self.offset = 0  # the leader's last reported position
         self.heard_at = 0.0
         self.begun_at = 0.0
         self.begun_with = 0
         self.passed_at = float("inf")
-        self.barren = False  # somebody said that it has nothing
+        self.barren = False  # a follower reported that the leader has no bytes
         self.doubted_at: float | None = None
         self.done_at: float | None = None
         self.small_at: float | None = None
-        self.former: tuple[str, int, float] | None = None  # whose lease was passed on, how far it was, when last heard
+        # the replaced leader, its position, and when it was last heard from
+        self.former: tuple[str, int, float] | None = None
 
     @rule(seconds=st.sampled_from([0.01, 0.1, RENEW_S, 1.0, RENEWED_S + 0.1, 20.0]))
     def wait(self, seconds: float) -> None:
@@ -94,7 +95,7 @@ class Coordinator(RuleBasedStateMachine):
     ) -> None:
         lost = tuple(other for other in lost if other != name)
         claim = Claim(Scope.ZONE, OBJECT, offset, lost, absent, known, waited_s, second, barren=barren)
-        self.forget_what_is_old()
+        self.expire_small_object()
         if self.leader not in (None, name) and self.small_at is None:
             self.barren |= self.leader in barren
             if self.leader in absent and offset < self.offset:
@@ -102,13 +103,13 @@ class Coordinator(RuleBasedStateMachine):
             if self.leader in lost and self.doubted_at is None:
                 self.doubted_at = self.now
         elif self.leader == name and self.small_at is None and self.doubted_at is not None and offset < self.offset:
-            self.leader = self.done_at = self.doubted_at = None  # it came back with less than it had, and contends
+            self.leader = self.done_at = self.doubted_at = None  # it restarted with fewer bytes, and competes again
         self.judge(name, claim, self.leases.answer(name, claim, self.now))
 
     @rule(name=members, offset=st.integers(0, 3))
     def take(self, name: str, offset: int) -> None:
-        """It has first bytes in hand, and may take them unless another has some already."""
-        self.forget_what_is_old()
+        """A member has received first bytes. It may keep them unless another leader already has some."""
+        self.expire_small_object()
         verdict = self.leases.answer(name, Claim(Scope.ZONE, OBJECT, offset, got=True), self.now)
         if isinstance(verdict, Given):
             return
@@ -123,8 +124,8 @@ class Coordinator(RuleBasedStateMachine):
         if offset + 1 > self.offset:
             self.offset, self.doubted_at = offset + 1, None
 
-    def forget_what_is_old(self) -> None:
-        """A small object that is too old to be given is to be fetched anew."""
+    def expire_small_object(self) -> None:
+        """Drop a cached small object that has expired, so that it must be fetched again."""
         if self.small_at is not None and self.now - self.small_at > DONE_S:
             self.leader = self.small_at = self.done_at = self.doubted_at = None
 
@@ -155,7 +156,7 @@ class Coordinator(RuleBasedStateMachine):
             case Probe() | Closed():
                 assert self.leader is None or self.is_over()
             case Noted():
-                raise AssertionError("that is no answer to a claim")
+                raise AssertionError("Noted is not a valid verdict for a claim")
 
     def begin(self, name: str, offset: int) -> None:
         self.leader, self.begun_at, self.heard_at = name, self.now, self.now
@@ -164,16 +165,18 @@ class Coordinator(RuleBasedStateMachine):
         self.passed_at = float("inf")
 
     def is_barren(self) -> bool:
-        """Whether the leader still has nothing, of which that was said, and has had its time."""
+        """Return whether the leader was reported as having no bytes, or as unable to serve, and its grace time
+        is over.
+        """
         since = self.begun_at if self.barren and self.has_nothing() else self.passed_at
         return self.done_at is None and self.now - since >= STARVED_S
 
     def has_nothing(self) -> bool:
-        """Whether nothing came since the lease was given."""
+        """Return whether the leader has received nothing since it got the lease."""
         return self.offset <= self.begun_with and self.done_at is None
 
     def is_over(self) -> bool:
-        """Whether the lease given last may be given to another."""
+        """Return whether the current lease may pass to another member."""
         unheard_s = self.now - self.heard_at
         if (self.leader in self.gone and unheard_s > GONE_S) or (self.done_at is None and unheard_s > RENEWED_S):
             return True
@@ -182,13 +185,13 @@ class Coordinator(RuleBasedStateMachine):
         return self.is_barren() or (self.doubted_at is not None and self.now - self.doubted_at > DOUBTED_S)
 
     def formerly(self, name: str) -> int | None:
-        """How far this member was when its lease was passed on, if it is heard of still."""
+        """Return this member's position when it lost the lease, or None if it did not or has since gone silent."""
         if self.former is None or self.former[0] != name or self.now - self.former[2] > RENEWED_S:
             return None
         return self.former[1]
 
     def comes_back(self, name: str) -> bool:
-        """Whether this member leads again: its successor has nothing."""
+        """Give the lease back to the replaced leader if its successor has no bytes. Return whether that happened."""
         if self.leader is None or not self.has_nothing():
             return False
         self.leader, self.heard_at, self.doubted_at, self.former = name, self.now, None, None
@@ -197,7 +200,7 @@ class Coordinator(RuleBasedStateMachine):
 
     @rule(name=members, offset=st.integers(0, 3))
     def renew(self, name: str, offset: int) -> None:
-        self.forget_what_is_old()
+        self.expire_small_object()
         assert self.leases.answer(name, Renewal(Scope.ZONE, OBJECT, offset), self.now) == Noted()
         former = self.formerly(name)
         if former is not None and name != self.leader:
@@ -213,7 +216,7 @@ class Coordinator(RuleBasedStateMachine):
 
     @rule(name=members, end=st.sampled_from(End), retry_s=st.sampled_from([0.0, 3.0, 60.0]), small=st.booleans())
     def release(self, name: str, end: End, retry_s: float, small: bool) -> None:
-        self.forget_what_is_old()
+        self.expire_small_object()
         body = Small("text/plain", b"x") if small and end is End.DONE else None
         assert self.leases.answer(name, Release(Scope.ZONE, OBJECT, end, retry_s, body), self.now) == Noted()
         if self.formerly(name) is not None:
@@ -227,14 +230,14 @@ class Coordinator(RuleBasedStateMachine):
             self.leader = self.small_at = self.done_at = self.doubted_at = None
 
     @rule(lost=st.booleans(), renewing=st.booleans())
-    def somebody_new_is_served_in_time(self, lost: bool, renewing: bool) -> None:
-        """It repeats its claim as it is told, and cannot reach whom it is to follow, if `lost`."""
+    def a_new_member_is_served_in_time(self, lost: bool, renewing: bool) -> None:
+        """A new member repeats its claim as instructed until it is served. With `lost`, it cannot reach any leader."""
         began, unreachable = self.now, set[str]()
         while True:
             waited_s = self.now - began
-            assert waited_s <= PATIENCE_S + ESCAPES_S + 2 * AGAIN_S, "it waits for ever"
+            assert waited_s <= PATIENCE_S + ESCAPES_S + 2 * AGAIN_S, "the member waits forever"
             claim = Claim(Scope.ZONE, OBJECT, lost=tuple(sorted(unreachable)), known=True, waited_s=waited_s)
-            self.forget_what_is_old()
+            self.expire_small_object()
             if self.leader in unreachable and self.small_at is None and self.doubted_at is None:
                 self.doubted_at = self.now
             verdict = self.leases.answer("new", claim, self.now)
@@ -253,7 +256,7 @@ class Coordinator(RuleBasedStateMachine):
             self.release("new", End.LOST, 0.0, small=False)
 
     @invariant()
-    def what_is_remembered_is_bounded(self) -> None:
+    def state_is_bounded(self) -> None:
         assert len(self.leases) <= 1
 
 

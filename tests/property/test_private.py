@@ -1,11 +1,11 @@
-"""Nobody gets content that its registry would refuse, unless the rules say "open".
+"""No client gets content that its registry would refuse, unless the rules say "open".
 
-A cluster is made of the product's own parts: rules, what members tell each other of them, who is let in, whose an
-object is, and what peers ask and give. Runtimes, registries and the network are simple models. Some members lack a
-rule, have another one, hear of it late, or are of the first release. An oracle knows what each registry allows.
+The cluster uses the agent's real code for rules, for sharing them between members, for authorization, for the origins
+of objects, and for requests between peers. Runtimes, registries and the network are simple models. Some members lack a
+rule, have a different one, learn of it late, or run the first release. An oracle knows what each registry allows.
 
-Content that a member gave away while it knew of no rule is out, and counts as public from then on. What a member of the
-first release gives to the clients of its own node is its own affair, and nothing that the others may give.
+Content that a member served while it knew of no rule has leaked, and counts as public from then on. What a member of
+the first release serves to its own node's clients does not count as leaked, so the other members must still protect it.
 
 Every request also goes to a job agent's mirror port on the same member. That port ignores rules and credentials.
 """
@@ -42,7 +42,7 @@ from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.pull.provenance import Provenance
 
 CORP, PORT, OPEN, EVIL = "registry.corp", "registry.corp:5000", "open.example", "evil.example"
-ALICE, BOB, NOBODY = "Basic alice", "Basic bob", None
+ALICE, BOB, ANONYMOUS = "Basic alice", "Basic bob", None
 APP, OTHER, PORTED = Repository(CORP, "team/app"), Repository(CORP, "team/other"), Repository(PORT, "team/app")
 PUBLIC, FORGED = Repository(OPEN, "lib/base"), Repository(EVIL, "x/y")
 
@@ -50,13 +50,13 @@ READERS: Mapping[Repository, set[str | None]] = {
     APP: {ALICE},
     OTHER: {BOB},
     PORTED: {BOB},
-    PUBLIC: {ALICE, BOB, NOBODY},
+    PUBLIC: {ALICE, BOB, ANONYMOUS},
 }
-"""Who may read a repository. The evil registry lets everybody have everything, and has nothing."""
+"""The clients that may read each repository. The evil registry authorizes every request, and has no content."""
 CONTENT = {APP: [b"app", b"base"], OTHER: [b"other"], PORTED: [b"ported"], PUBLIC: [b"base"]}
 DATA = {Digest.of(data): data for each in CONTENT.values() for data in each}
 HAS = {repository: {Digest.of(data) for data in each} for repository, each in CONTENT.items()}
-AT_LARGE = HAS[PUBLIC]
+PUBLIC_OBJECTS = HAS[PUBLIC]
 
 RULES = {
     "none": {},
@@ -76,11 +76,11 @@ PROTECTED = {
     "all": {CORP, PORT, EVIL},
     "other": set(),
 }
-"""What these rules protect, as their author means it."""
+"""The registries that each set of rules is meant to protect."""
 
 
 class Registries:
-    """All of them; what they have comes from there for those whom they let in."""
+    """All registries in one. Each serves its content to the clients that it authorizes."""
 
     async def authorize(self, request: Request) -> Descriptor:
         repository = request.repository
@@ -106,7 +106,10 @@ def content(digest: Digest, origin: str) -> Content:
 
 @dataclass
 class Store:
-    """Notes whose an object is as a layout does, or (`keeps` is False) as containerd: by host, and by what lists it."""
+    """Records the origins of objects as a layout does.
+
+    With `keeps` false it records them as containerd does: without the port, and for every image that lists the object.
+    """
 
     keeps: bool
     has: dict[Digest, set[Repository]] = field(default_factory=dict)
@@ -130,7 +133,7 @@ class Store:
 
 
 class Answer(MemoryBody):
-    """A peer's answer."""
+    """A peer's response."""
 
     over, came = True, 0
 
@@ -141,29 +144,31 @@ class Answer(MemoryBody):
 
 
 class Cluster:
-    """Members, and what gossip has told each of them."""
+    """The members, and the oracle's record of what has leaked."""
 
     def __init__(self, members: Sequence[tuple[str, bool, bool]]) -> None:
         self.proofs = Proofs(Node(Config(name="jobs")))
         self.members = [Member(self, number, *each) for number, each in enumerate(members)]
-        self.loose: set[Digest] = set()
-        """What somebody who may have it brought to a member that knew of no rule, which gives it to its clients."""
-        self.out: set[Digest] = set()
-        """What such a member gave to somebody who may not have it."""
+        self.exposed: set[Digest] = set()
+        """Objects that an authorized client pulled through a member that knew of no rule, and so serves them to any
+        client.
+        """
+        self.leaked: set[Digest] = set()
+        """Objects that such a member has served to an unauthorized client."""
 
     def may_get(self, member: Member, repository: Repository, client: str | None, digest: Digest) -> bool:
-        """The oracle."""
-        if digest in AT_LARGE | self.out:
+        """The oracle: return whether this client may get the object from this member."""
+        if digest in PUBLIC_OBJECTS | self.leaked:
             return True
         if client in READERS.get(repository, ()) and digest in HAS[repository]:
             return True
-        return member.is_open(digest) and digest in self.loose
+        return member.is_open(digest) and digest in self.exposed
 
     async def ask(self, number: int, repository: Repository, client: str | None, digest: Digest) -> None:
-        """A client asks a member's agent, and gets nothing that it may not have."""
+        """Send a client's request to a member, and assert that the client gets nothing that it may not have."""
         member = self.members[number]
         for each in self.members:
-            self.loose |= {held for held in each.brought if each.is_open(held)}
+            self.exposed |= {held for held in each.brought if each.is_open(held)}
         request = Request(repository, Kind.BLOB, digest, authorization=client)
         await self.ask_as_job(member, request)
         try:
@@ -179,10 +184,12 @@ class Cluster:
         if client in READERS.get(repository, ()) and digest in HAS[repository]:
             member.brought.add(digest)
         elif member.is_open(digest) and not member.old:
-            self.out.add(digest)
+            self.leaked.add(digest)
 
     async def ask_as_job(self, member: Member, request: Request) -> None:
-        """A job gets exactly what is public. A listed registry that confirms everything opens what a node would."""
+        """A job gets exactly what is public. Through the evil registry it gets no more than an anonymous client
+        would.
+        """
         repository, digest = request.repository, request.digest
         try:
             await member.mirror_port.open(request)
@@ -191,19 +198,19 @@ class Cluster:
         else:
             served = True
         if repository == FORGED:
-            assert not served or self.may_get(member, repository, NOBODY, digest), request
+            assert not served or self.may_get(member, repository, ANONYMOUS, digest), request
         else:
-            assert served == (NOBODY in READERS[repository] and digest in HAS[repository]), request
+            assert served == (ANONYMOUS in READERS[repository] and digest in HAS[repository]), request
 
 
 class Member:
-    """An agent of today, or of the first release: that one goes by its own rules alone, and says nothing of them."""
+    """A current agent, or with `old` one of the first release, which applies only its own rules and shares none."""
 
     def __init__(self, cluster: Cluster, number: int, rules: str, keeps: bool, old: bool) -> None:
         self.cluster, self.number, self.old = cluster, number, old
         self.store = Store(keeps)
         self.brought: set[Digest] = set()
-        self.told: set[bytes] = set()
+        self.published: set[bytes] = set()
         self.heard: set[bytes] = set()
         self.knows: set[str] = set()
         self.exchange = ProtectionExchange(self)  # type: ignore[arg-type]
@@ -225,7 +232,7 @@ class Member:
     def set_rules(self, name: str) -> None:
         self.name = name
         self.rules = {registry: RegistryPolicy(authorize=rule) for registry, rule in RULES[name].items()}
-        self.policy()  # which tells the others, once they hear
+        self.policy()  # publishes the rules, which other members learn in `hear`
 
     def policy(self) -> Policy:
         policy = Policy(self.rules)
@@ -240,27 +247,27 @@ class Member:
         return not any(repository.registry in protected for repository, has in HAS.items() if digest in has)
 
     def hear(self) -> None:
-        """Gossip comes."""
+        """Deliver the other members' rules through gossip."""
         others = [other for other in self.cluster.members if other is not self and not other.old]
-        self.heard = set[bytes]().union(*(other.told for other in others))
+        self.heard = set[bytes]().union(*(other.published for other in others))
         self.knows = set() if self.old else {other.name for other in others}
 
-    # As a gossip node.
+    # The gossip node's interface.
 
     def add(self, key: bytes) -> None:
-        self.told.add(key)
+        self.published.add(key)
 
     def remove(self, key: bytes) -> None:
-        self.told.discard(key)
+        self.published.discard(key)
 
     @property
     def group_changes(self) -> int:
-        return hash(frozenset(self.told | self.heard))
+        return hash(frozenset(self.published | self.heard))
 
     def keys_in_group(self, group: bytes) -> list[bytes]:
-        return sorted(key for key in self.told | self.heard if group_of(key) == group)
+        return sorted(key for key in self.published | self.heard if group_of(key) == group)
 
-    # As the index of its peers, and as the way to them.
+    # The interfaces of the index and of the peer client.
 
     def me(self) -> Target:
         return Target(str(self.number), "1")
@@ -270,7 +277,7 @@ class Member:
 
     def holders(self, digest: Any, limit: int = 0) -> list[Any]:
         if isinstance(digest, bytes):
-            return []  # who says what is protected, for the log
+            return []  # the members that publish a rule, which are looked up only for the log
         others = [other for other in self.cluster.members if other is not self and digest in other.store.has]
         return [Holder(other.me(), str(other.number), "", protects=not other.old) for other in others]
 
@@ -294,7 +301,7 @@ class Member:
 members = st.lists(st.tuples(st.sampled_from(sorted(RULES)), st.booleans(), st.booleans()), min_size=2, max_size=4)
 numbers = st.integers(0, 3)
 repositories = st.sampled_from([APP, OTHER, PORTED, PUBLIC, FORGED])
-clients = st.sampled_from([ALICE, BOB, NOBODY])
+clients = st.sampled_from([ALICE, BOB, ANONYMOUS])
 steps = st.lists(
     st.one_of(
         st.tuples(st.just("ask"), numbers, repositories, clients, st.sampled_from(sorted(DATA))),
@@ -317,7 +324,7 @@ async def play(members: Sequence[tuple[str, bool, bool]], steps: Sequence[tuple[
                 member.hear()
             case "rules":
                 member.set_rules(*arguments)
-            case "list":  # an image lists an object that containerd has already, and it notes that
+            case "list":  # an image lists an object that containerd already has, so containerd records that origin
                 repository, digest = arguments
                 listed = repository == FORGED or digest in HAS[repository]
                 if listed and digest in member.store.has and not member.store.keeps:
@@ -335,35 +342,35 @@ HEAR = [("hear", 0), ("hear", 1), ("hear", 2)]
 EXAMPLES = {
     "a member lacks the rule": (
         [("host", True, False), ("none", True, False)],
-        [*HEAR, asks(1, APP, ALICE), asks(1, APP, NOBODY), asks(1, FORGED, NOBODY)],
+        [*HEAR, asks(1, APP, ALICE), asks(1, APP, ANONYMOUS), asks(1, FORGED, ANONYMOUS)],
     ),
     "a member has not heard of the rule": (
         [("host", True, False), ("none", True, False)],
-        [asks(0, APP, ALICE), asks(1, APP, NOBODY), asks(1, FORGED, NOBODY)],
+        [asks(0, APP, ALICE), asks(1, APP, ANONYMOUS), asks(1, FORGED, ANONYMOUS)],
     ),
     "a member that has not heard of the rule is asked": (
         [("host", True, False), ("none", True, False)],
-        [asks(1, APP, ALICE), asks(0, FORGED, NOBODY)],
+        [asks(1, APP, ALICE), asks(0, FORGED, ANONYMOUS)],
     ),
     "a member of the first release lacks the rule, and gets nothing": (
         [("host", True, False), ("none", True, True)],
-        [asks(0, APP, ALICE), asks(1, APP, NOBODY)],
+        [asks(0, APP, ALICE), asks(1, APP, ANONYMOUS)],
     ),
     "a member of the first release lacks the rule, and is asked for nothing": (
         [("host", True, False), ("none", True, True)],
-        [asks(1, APP, ALICE), asks(0, FORGED, NOBODY)],
+        [asks(1, APP, ALICE), asks(0, FORGED, ANONYMOUS)],
     ),
     "a rule without a port": (
         [("host", True, False), ("host", True, False)],
         [
             asks(0, PORTED, BOB, PORTED_LAYER),
-            asks(0, PORTED, NOBODY, PORTED_LAYER),
-            asks(1, PORTED, NOBODY, PORTED_LAYER),
+            asks(0, PORTED, ANONYMOUS, PORTED_LAYER),
+            asks(1, PORTED, ANONYMOUS, PORTED_LAYER),
         ],
     ),
     "an image lists a private object": (
         [("host", False, False), ("host", False, False)],
-        [asks(0, APP, ALICE), ("list", 0, FORGED, APP_LAYER), asks(0, FORGED, NOBODY), asks(1, FORGED, NOBODY)],
+        [asks(0, APP, ALICE), ("list", 0, FORGED, APP_LAYER), asks(0, FORGED, ANONYMOUS), asks(1, FORGED, ANONYMOUS)],
     ),
     "another repository of the same registry": (
         [("host", True, False), ("host", True, False)],
@@ -377,10 +384,10 @@ async def test_a_private_layer_stays_private_although(name: str) -> None:
     await play(*EXAMPLES[name])
 
 
-async def test_members_with_the_same_rules_give_each_other_what_clients_may_have(
+async def test_members_with_the_same_rules_share_content_for_authorized_clients(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The counterpart: it is not for silence that nobody gets anything."""
+    """The counterpart: the other tests do not pass merely because nothing is ever served."""
     cluster = Cluster([("host", True, False), ("host", False, False), ("none", True, False)])
     for member in cluster.members:
         member.hear()
@@ -393,7 +400,7 @@ async def test_members_with_the_same_rules_give_each_other_what_clients_may_have
 
 @given(members, steps)
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_nobody_gets_what_the_registry_would_refuse(
+def test_no_client_gets_what_the_registry_would_refuse(
     members: Sequence[tuple[str, bool, bool]], steps: Sequence[tuple[Any, ...]]
 ) -> None:
     asyncio.run(play(members, steps))

@@ -1,6 +1,6 @@
-"""Does the test of private images miss a protection that is gone? Each one is taken out, one at a time.
+"""Mutation tests: removing any one protection of private images must make `tests.property.test_private` fail.
 
-Every mutant is a copy of the packages with one edit, against which `tests.property.test_private` has to fail.
+Each mutant is a copy of the packages with one edit.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TIMEOUT_S = 120
 
 
 class Mutant(NamedTuple):
-    """What is no longer protected, and the edit."""
+    """The protection that is removed, and the edit that removes it."""
 
     fault: str
     file: str
@@ -32,13 +32,13 @@ pytestmark = pytest.mark.release
 
 MUTANTS = (
     Mutant(
-        "what others protect is not kept to",
+        "the rules of other members are ignored",
         "mirror/pull/policy.py",
         'object.__setattr__(self, "protection", self.own | self.others)',
         'object.__setattr__(self, "protection", self.own)',
     ),
     Mutant(
-        "members do not tell what they protect",
+        "members do not publish their rules",
         "mirror/p2p/cluster/protection_exchange.py",
         "                    self._node.add(key)",
         "                    pass",
@@ -50,43 +50,43 @@ MUTANTS = (
         "    host = registry\n",
     ),
     Mutant(
-        "who asks need not keep to the rule",
+        "a requesting peer need not enforce the rule",
         "mirror/pull/admission.py",
         "if policy.is_protected(registry) and not Protection.parse(request.protection).covers(registry):",
         "if False:",
     ),
     Mutant(
-        "who gives does not look at the rules of who asks",
+        "the uploader ignores the rules of the requesting peer",
         "mirror/pull/provenance.py",
         "return own | Protection.parse(request.protection) if request.protection else own",
         "return own",
     ),
     Mutant(
-        "members that do not look at whose an object is are asked all the same",
+        "members that do not check origins are still used as sources",
         "mirror/p2p/peers/source.py",
         "if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):",
         "if False:",
     ),
     Mutant(
-        "the registry is not asked whom it lets in",
+        "the registry is not asked to authorize clients",
         "mirror/pull/authorization.py",
         "        if not self._policy().is_protected(repository.registry):\n            return",
         "        if True:\n            return",
     ),
     Mutant(
-        "whom the registry lets in opens it for all",
+        "one authorized client opens the image for all",
         "mirror/pull/authorization.py",
         "        if authorization is None:\n            return _ANONYMOUS",
         "        if True:\n            return _ANONYMOUS",
     ),
     Mutant(
-        "whose an object is does not matter",
+        "the origins of an object are ignored",
         "mirror/pull/provenance.py",
         "        if not self._allows(protection, repository, origins):",
         "        if False:",
     ),
     Mutant(
-        "containerd's notes are taken for proof",
+        "containerd's labels are trusted as proof of origin",
         "mirror/pull/provenance.py",
         "return known > protected and (self._store.keeps or not protected)",
         "return known > protected",
@@ -95,7 +95,7 @@ MUTANTS = (
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
-def test_a_protection_that_is_gone_is_missed(mutant: Mutant, tmp_path: Path) -> None:
+def test_removing_a_protection_fails_the_private_image_test(mutant: Mutant, tmp_path: Path) -> None:
     for package in ("gossip", "mirror"):
         shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "tests").symlink_to(ROOT / "tests")

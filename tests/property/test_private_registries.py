@@ -1,8 +1,8 @@
-"""No client gets what the registry would not serve it, whichever kind of registry it is and however it says no.
+"""No client gets what the registry would not serve it, for every kind of registry and every way of refusing.
 
 The real authorization and HTTP client run against every imitation. The setting is the worst case: the rule says
-`unreachable = "open"`, every object is in flight and so has no owner, and Bob's manifest lists Alice's layers.
-A job agent's mirror port gets the same requests, and serves only what is public.
+`unreachable = "open"`, every object is in flight and so has no recorded origin, and Bob's manifest lists Alice's
+layers. A job agent's mirror port gets the same requests, and serves only what is public.
 """
 
 from __future__ import annotations
@@ -84,13 +84,13 @@ async def job_gets(port: PublicSource, repository: str, client: str | None, kind
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 async def test_a_client_gets_exactly_what_the_registry_would_serve_it(kind, monkeypatch):
     monkeypatch.setattr(zot, "FETCHING_S", 0)
-    chance = random.Random(kind.name)
+    rng = random.Random(kind.name)
     async with with_projects(kind)(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
         objects = publish(registry)
         requests = list(product(LAYERS, [ALICE, BOB, None], objects))
         authorization, port = authorization_by(upstream), mirror_port_of(upstream, objects)
-        for repository, client, (role, data) in chance.sample(requests * 2, 2 * len(requests)):
-            registry.to_strangers = chance.choice(list(ANSWERS_TO_STRANGERS))
+        for repository, client, (role, data) in rng.sample(requests * 2, 2 * len(requests)):
+            registry.to_strangers = rng.choice(list(ANSWERS_TO_STRANGERS))
             may = client == registry.readers[repository] and Digest.of(data) in registry.has[repository]
             served = await is_served(authorization, repository, client, role, data)
             assert served == may, (registry.to_strangers, client, repository, data[:40])
@@ -102,7 +102,7 @@ async def test_a_client_gets_exactly_what_the_registry_would_serve_it(kind, monk
 
 
 @pytest.mark.parametrize("answer", ANSWERS_TO_STRANGERS)
-async def test_no_answer_to_a_stranger_opens_the_registry_but_an_outage_does(answer):
+async def test_no_refusal_counts_as_an_outage_that_opens_the_registry(answer):
     repository = Repository(NAME, "alice/app")
     async with Projects(HOST, free_port(), free_port()) as registry, upstream_of(registry) as upstream:
         objects, authorization = publish(registry), authorization_by(upstream)

@@ -1,4 +1,4 @@
-"""Whatever a client sends, the HTTP edge passes on nothing invalid and answers in the specification's words."""
+"""Whatever a client sends, the registry API passes on no invalid request and responds as the specification says."""
 
 from __future__ import annotations
 
@@ -82,14 +82,14 @@ QUERIES = st.one_of(
 @given(st.sampled_from(["GET", "HEAD", "POST", "PUT"]), PATHS, QUERIES, HEADERS)
 @example("GET", f"/v2/lib/app/blobs/{DIGEST}", "ns=docker.io", [(b"range", b"bytes=5-")])
 @settings(deadline=None)
-def test_no_request_gets_past_the_edge_invalid_or_is_answered_wrong(
+def test_no_invalid_request_reaches_the_source_and_every_response_is_valid(
     method: str, path: str, query: str, headers: list[tuple[bytes, bytes]]
 ) -> None:
     hold(method, path.encode(), query.encode(), headers)
 
 
 @given(st.lists(st.lists(WIRE | st.binary(max_size=20), max_size=12).map(b"".join), min_size=1, max_size=20))
-@settings(deadline=None, max_examples=25)  # a face takes a moment to stop
+@settings(deadline=None, max_examples=25)  # a listener takes a moment to stop
 def test_any_bytes_on_a_connection_are_answered_in_http_or_not_at_all(connections: list[bytes]) -> None:
     *answers, last = asyncio.run(sent_raw([*connections, b"GET /v2/ HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"]))
     for answer in answers:
@@ -98,7 +98,7 @@ def test_any_bytes_on_a_connection_are_answered_in_http_or_not_at_all(connection
 
 
 async def sent_raw(connections: list[bytes]) -> list[bytes]:
-    """All that a face answers to the bytes of each connection."""
+    """Send each byte string on its own connection, and return everything that the listener responds."""
     answers = []
     async with serving(create_registry(Checked(), Metrics().face("client"))) as url:
         for data in connections:
@@ -144,7 +144,7 @@ def test_tricks_with_paths_and_names_are_refused(path: str, query: str, status: 
 
 
 @given(st.one_of(st.none(), st.text(), st.from_regex(r"bytes=\d{0,20}-\d{0,20}", fullmatch=True)))
-def test_any_range_means_positions_inside_the_object_or_is_ignored(header: str | None) -> None:
+def test_any_range_resolves_to_positions_inside_the_object_or_is_ignored(header: str | None) -> None:
     part = ByteRange.parse(header)
     if part is not None:
         positions = part.resolve(len(DATA))
@@ -154,7 +154,7 @@ def test_any_range_means_positions_inside_the_object_or_is_ignored(header: str |
 
 
 @given(st.text() | st.from_regex(r"[a-z0-9./:@_-]{0,40}", fullmatch=True))
-def test_what_is_read_as_a_name_or_reference_reads_back_as_itself(text: str) -> None:
+def test_a_parsed_image_name_survives_formatting_and_parsing_again(text: str) -> None:
     try:
         repository, reference = parse_image_name(text)
     except InvalidReferenceError:

@@ -1,4 +1,4 @@
-"""However an answer is framed, and cut into packets, its reader gets its body; what is no answer is an `OSError`."""
+"""The HTTP client reads a response's body however it is framed and split into packets. Invalid ones raise `OSError`."""
 
 import asyncio
 from contextlib import closing, suppress
@@ -14,7 +14,7 @@ from mirror.upstream.connecting import HEAD_BYTES_MAX
 
 
 class Wire:
-    """Stands in for a connection and its pool: no socket cuts its bytes where it is told."""
+    """A fake connection and pool. Unlike a real socket, it splits the bytes exactly where the test wants."""
 
     def __init__(self, packets):
         self.packets, self.is_kept = packets, False
@@ -34,11 +34,11 @@ class Wire:
 
 
 def receive(data, cuts=()):
-    """The status and body, and whether the connection was kept; the server closes it behind these bytes."""
+    """Parse `data`, after which the server closes. Return the status, the body and whether the connection was kept."""
 
     async def main():
-        places = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
-        wire = Wire(data[start:stop] for start, stop in pairwise(places))
+        positions = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
+        wire = Wire(data[start:stop] for start, stop in pairwise(positions))
         with closing(await exchange(wire, wire, b"GET", HEAD_BYTES_MAX)) as response:
             body = await response.read_whole(10**6)
         return response.status, body, wire.is_kept
@@ -48,7 +48,7 @@ def receive(data, cuts=()):
 
 @st.composite
 def answers(draw):
-    """An answer, its body, and whether it tells where that ends."""
+    """Generate a response, its body, and whether the response marks where the body ends."""
     parts = draw(st.lists(st.binary(min_size=1, max_size=40), max_size=4))
     body, end = b"".join(parts), draw(st.sampled_from([b"\r\n", b"\n"]))
     framing = draw(st.sampled_from(["length", "chunks", "close"]))
@@ -73,18 +73,18 @@ def test_the_body_is_read_wherever_packets_end(answer, cuts):
 
 
 @given(answers().filter(lambda answer: answer[2]), st.integers(0, 1000), CUTS)
-def test_an_answer_that_ends_early_is_never_taken_for_whole(answer, length, cuts):
+def test_a_truncated_response_raises_a_connection_error(answer, length, cuts):
     data = answer[0]
     with pytest.raises(ConnectionError):
         receive(data[: length % len(data)], cuts)
 
 
 @given(answers(), st.integers(0, 1000), st.integers(0, 8), st.binary(max_size=8), CUTS)
-def test_a_damaged_answer_is_an_answer_or_an_os_error(answer, place, length, junk, cuts):
+def test_a_damaged_response_is_parsed_or_raises_os_error(answer, position, length, junk, cuts):
     data = answer[0]
-    place %= len(data)
+    position %= len(data)
     with suppress(OSError):
-        status, body, _ = receive(data[:place] + junk + data[place + length :], cuts)
+        status, body, _ = receive(data[:position] + junk + data[position + length :], cuts)
         assert status >= 200
         assert len(body) < len(data)
 

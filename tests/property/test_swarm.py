@@ -1,5 +1,7 @@
-"""The rules of pieces, played with seeds: whatever is asked, lost and given, everybody gets all, and only from those
-who have more."""
+"""Seeded tests of the policies for exchanging pieces.
+
+Whatever is requested, lost and sent, every node gets all pieces, and only from nodes that have more than it does.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ WINDOW = 8
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_piece_given_is_one_that_is_wanted_and_was_given_least_often(seed):
+def test_the_chosen_piece_is_a_wanted_one_that_was_uploaded_least_often(seed):
     rng = random.Random(seed)
     pieces = Pieces(PIECE_BYTES * 40 - 1, PIECE_BYTES)
     given = dict.fromkeys(range(pieces.count), 0)
@@ -55,7 +57,7 @@ def test_the_piece_given_is_one_that_is_wanted_and_was_given_least_often(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_is_wanted_is_neither_here_nor_on_its_way_and_begins_with_the_first_piece_that_lacks(seed):
+def test_wanted_pieces_are_missing_not_in_flight_and_start_at_the_first_missing_one(seed):
     rng = random.Random(seed)
     pieces = Pieces(PIECE_BYTES * 30, PIECE_BYTES)
     while not pieces.whole:
@@ -79,12 +81,12 @@ def test_what_is_wanted_is_neither_here_nor_on_its_way_and_begins_with_the_first
 
 @dataclass
 class Node:
-    """A node of a herd that moves in steps."""
+    """A node of a rollout that advances in discrete steps."""
 
     name: str
     pieces: Pieces
-    taker: Downloader
-    giver: Uploader[str]
+    downloader: Downloader
+    uploader: Uploader[str]
     coming: dict[int, str] = field(default_factory=dict)
 
 
@@ -101,102 +103,104 @@ def make_herd(count: int, rng: random.Random) -> dict[str, Node]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_everybody_gets_all_from_those_who_have_more_though_gifts_break_off(seed):
+def test_every_node_gets_all_pieces_although_uploads_break_off(seed):
     rng = random.Random(seed)
     herd, now = make_herd(12, rng), 0.0
     while not all(node.pieces.whole for node in herd.values()):
         now += PAUSE_S_MAX
-        assert now < 1000 * PAUSE_S_MAX, "the herd stands still"
+        assert now < 1000 * PAUSE_S_MAX, "the rollout makes no progress"
         for node in rng.sample(list(herd.values()), len(herd)):
             for piece, name in list(node.coming.items()):
-                arrival, giver = node.pieces.coming[piece], herd[name]
-                given = giver.pieces.coming.get(piece)
-                has = arrival.size if giver.pieces.here >> piece & 1 else given.have if given else arrival.have
-                assert has >= arrival.have, "it has less than whom it gives to"
+                arrival, uploader = node.pieces.coming[piece], herd[name]
+                given = uploader.pieces.coming.get(piece)
+                has = arrival.size if uploader.pieces.here >> piece & 1 else given.have if given else arrival.have
+                assert has >= arrival.have, "the uploader has less than its downloader"
                 arrival.have = min(has, arrival.have + rng.choice([0, 40, PIECE_BYTES]))
                 if arrival.have == arrival.size or rng.random() < 0.1:
                     del node.coming[piece]
-                    giver.giver.end(Upload("it", piece, 0), arrived=arrival.have == arrival.size)
-                    giver.pieces.check()
+                    uploader.uploader.end(Upload("it", piece, 0), arrived=arrival.have == arrival.size)
+                    uploader.pieces.check()
                     if node.pieces.end(piece):
-                        node.taker.got(name)
+                        node.downloader.got(name)
                     node.pieces.check()
             while len(node.coming) < DOWNLOADS_MAX and not node.pieces.whole:
-                whom = node.taker.whom(now)
+                whom = node.downloader.whom(now)
                 wanted = node.pieces.wanted(WINDOW)
                 if isinstance(whom, float) or not wanted.bits:
                     break
-                giver = herd[whom]
-                answer = giver.giver.answer([("it", wanted)], now)
-                assert giver.giver.uploads <= UPLOADS_MAX
+                uploader = herd[whom]
+                answer = uploader.uploader.answer([("it", wanted)], now)
+                assert uploader.uploader.uploads <= UPLOADS_MAX
                 if not isinstance(answer, Upload):
                     assert isinstance(answer, Full | Nothing)
-                    node.taker.refused(now)
+                    node.downloader.refused(now)
                     continue
                 assert answer.offset == wanted.begun.get(answer.piece, 0)
                 node.pieces.begin(
                     answer.piece, Arrival(node.pieces.size_of(answer.piece), now, answer.offset, answer.offset)
                 )
                 node.coming[answer.piece] = whom
-                node.taker.began()
-                giver.giver.contacts.hear([node.name])
-                node.taker.contacts.hear(giver.giver.contacts.some(4, node.name))
+                node.downloader.began()
+                uploader.uploader.contacts.hear([node.name])
+                node.downloader.contacts.hear(uploader.uploader.contacts.some(4, node.name))
     for node in herd.values():
         for piece in list(node.coming):
-            herd[node.coming.pop(piece)].giver.end(Upload("it", piece, 0), arrived=False)
-    assert not any(node.giver.uploads for node in herd.values())
+            herd[node.coming.pop(piece)].uploader.end(Upload("it", piece, 0), arrived=False)
+    assert not any(node.uploader.uploads for node in herd.values())
 
 
-def test_of_several_objects_the_rarest_piece_is_given_whichever_it_belongs_to():
+def test_the_rarest_piece_across_several_objects_is_uploaded_first():
     objects = {name: Pieces(PIECE_BYTES * 2, PIECE_BYTES) for name in "ab"}
     for pieces in objects.values():
         pieces.add(0)
         pieces.add(1)
-    giver: Uploader[str] = Uploader(objects.get, Pace(), Contacts("me", random.Random(1)))
+    uploader: Uploader[str] = Uploader(objects.get, Pace(), Contacts("me", random.Random(1)))
     wanted = [(name, Wanted(0, 0b11)) for name in "ab"]
-    gifts = []
+    uploads = []
     for _ in range(5):
-        answer = giver.answer(wanted, 0.0)
+        answer = uploader.answer(wanted, 0.0)
         assert isinstance(answer, Upload)
-        gifts.append(f"{answer.object}{answer.piece}")
-        giver.end(answer, arrived=True)
-    assert gifts == ["a0", "a1", "b0", "b1", "a0"]
+        uploads.append(f"{answer.object}{answer.piece}")
+        uploader.end(answer, arrived=True)
+    assert uploads == ["a0", "a1", "b0", "b1", "a0"]
 
 
-def test_a_piece_that_did_not_arrive_is_given_before_those_that_others_have():
+def test_a_piece_that_did_not_arrive_is_uploaded_before_those_that_others_have():
     pieces = Pieces(PIECE_BYTES * 3, PIECE_BYTES)
     for piece in range(3):
         pieces.add(piece)
-    giver: Uploader[str] = Uploader({"it": pieces}.get, Pace(), Contacts("me", random.Random(1)))
-    gifts = []
+    uploader: Uploader[str] = Uploader({"it": pieces}.get, Pace(), Contacts("me", random.Random(1)))
+    uploads = []
     for arrived in (True, False, True, True):
-        answer = giver.answer([("it", Wanted(0, 0b111))], 0.0)
+        answer = uploader.answer([("it", Wanted(0, 0b111))], 0.0)
         assert isinstance(answer, Upload)
-        gifts.append(answer.piece)
-        giver.end(answer, arrived=arrived)
+        uploads.append(answer.piece)
+        uploader.end(answer, arrived=arrived)
         pieces.check()
-    assert gifts == [0, 1, 1, 2]
+    assert uploads == [0, 1, 1, 2]
 
 
-def test_a_piece_that_comes_slower_than_usual_is_not_passed_on():
+def test_a_piece_that_arrives_slower_than_usual_is_not_relayed():
     pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
     pace.note(PIECE_BYTES, 1.0)
     arrival = Arrival(PIECE_BYTES, 0.0, 0, 10)
     pieces.begin(0, arrival)
-    giver: Uploader[str] = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
-    assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.3), Nothing)
-    assert isinstance(giver.answer([("it", Wanted(0, 1, {0: 10}))], 0.1), Nothing), "it has no more than the taker"
-    assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.1), Upload)
+    uploader: Uploader[str] = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
+    assert isinstance(uploader.answer([("it", Wanted(0, 1))], 0.3), Nothing)
+    assert isinstance(uploader.answer([("it", Wanted(0, 1, {0: 10}))], 0.1), Nothing), (
+        "it has no more than the downloader"
+    )
+    assert isinstance(uploader.answer([("it", Wanted(0, 1))], 0.1), Upload)
 
 
-def test_a_piece_is_overdue_after_some_times_the_usual_time():
+def test_a_piece_is_overdue_after_a_multiple_of_the_usual_time():
     pace, arrival = Pace(), Arrival(PIECE_BYTES, 5.0, 0, 10)
     assert pace.overdue_at(arrival, 7.0) > 7.0
     pace.note(PIECE_BYTES, 2.0)
     assert pace.overdue_at(arrival, 7.0) == 5.0 + OVERDUE * 2.0
 
 
-def test_the_last_bytes_of_a_piece_say_little_of_others():
+def test_a_short_rest_of_a_piece_barely_changes_the_usual_time():
     pace = Pace()
     pace.note(PIECE_BYTES, 1.0)
     pace.note(1, 1.0)
@@ -205,24 +209,24 @@ def test_the_last_bytes_of_a_piece_say_little_of_others():
     assert usual_s < 2.5
 
 
-def test_whoever_gave_is_asked_next_and_pauses_grow_while_nobody_gives():
+def test_the_last_uploader_is_asked_next_and_pauses_grow_while_all_refuse():
     contacts = Contacts("me", random.Random(1))
     contacts.hear(["me", "a"])
-    taker = Downloader(contacts)
-    assert taker.whom(0.0) == "a"
+    downloader = Downloader(contacts)
+    assert downloader.whom(0.0) == "a"
     pauses, now = [], 0.0
     for _ in range(6):
-        taker.refused(now)
-        until = taker.whom(now)
+        downloader.refused(now)
+        until = downloader.whom(now)
         assert isinstance(until, float)
         pauses.append(round(until - now, 6))
         now = until
     assert pauses == sorted(pauses)
     assert max(pauses) <= PAUSE_S_MAX + 1e-9
-    taker.got("b")
-    assert taker.whom(now) == "b"
-    taker.lost("a")
-    assert isinstance(taker.whom(now + 1), float), "there is nobody to ask"
+    downloader.got("b")
+    assert downloader.whom(now) == "b"
+    downloader.lost("a")
+    assert isinstance(downloader.whom(now + 1), float), "no contact is left"
 
 
 def test_contacts_are_bounded():
@@ -232,48 +236,48 @@ def test_contacts_are_bounded():
     assert len(set(contacts.some(4))) == 4
 
 
-def test_whoever_offers_a_piece_that_is_wanted_is_asked_once_before_others():
+def test_a_peer_that_offers_a_wanted_piece_is_asked_once_before_others():
     contacts = Contacts("me", random.Random(1))
     contacts.hear(["a", "b", "c"])
-    taker = Downloader(contacts)
+    downloader = Downloader(contacts)
     wanted = [("it", Wanted(3, 0b101))]
     contacts.offer("c", {"it": Wanted(0, 0b1111).had & 0b111111}, 1.0)
     contacts.offer("b", {"it": Wanted(3, 0b111).had}, 1.0)
-    assert contacts.accept(wanted, 1.0) == "c", "b lacks the same"
-    assert contacts.accept(wanted, 1.0) is None, "it was asked"
+    assert contacts.accept(wanted, 1.0) == "c", "b lacks the same pieces"
+    assert contacts.accept(wanted, 1.0) is None, "an offer is accepted only once"
     contacts.offer("c", {"it": Wanted(4, 0).had}, 1.0)
-    assert contacts.accept(wanted, 1.0 + 2 * OFFER_S) is None, "it was long ago"
+    assert contacts.accept(wanted, 1.0 + 2 * OFFER_S) is None, "the offer has expired"
     contacts.offer("c", {"it": Wanted(4, 0).had}, 2.0)
-    assert taker.whom(2.0, wanted) == "c"
+    assert downloader.whom(2.0, wanted) == "c"
 
 
-def test_a_node_offers_pieces_while_it_has_places_to_give_them():
+def test_a_node_offers_pieces_while_it_has_a_free_upload_slot():
     contacts = Contacts("me", random.Random(1))
-    giver: Uploader[str] = Uploader({"it": Pieces.complete(PIECE_BYTES)}.get, Pace(), contacts)
-    gifts = [giver.answer([("it", Wanted(0, 1))], 0.0) for _ in range(UPLOADS_MAX)]
-    assert isinstance(giver.answer([("it", Wanted(0, 1))], 0.0), Full)
+    uploader: Uploader[str] = Uploader({"it": Pieces.complete(PIECE_BYTES)}.get, Pace(), contacts)
+    uploads = [uploader.answer([("it", Wanted(0, 1))], 0.0) for _ in range(UPLOADS_MAX)]
+    assert isinstance(uploader.answer([("it", Wanted(0, 1))], 0.0), Full)
     assert not contacts.has_free_slot
-    assert isinstance(gifts[0], Upload)
-    giver.end(gifts[0], arrived=True)
+    assert isinstance(uploads[0], Upload)
+    uploader.end(uploads[0], arrived=True)
     assert contacts.has_free_slot
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_urgent_piece_comes_before_all_others_however_often_it_was_given(seed):
+def test_an_urgent_piece_goes_first_however_often_it_was_uploaded(seed):
     rng = random.Random(seed)
     objects = {name: Pieces.complete(10**9) for name in "abc"}
-    giver = Uploader(objects.get, Pace(), Contacts("me", rng))
+    uploader = Uploader(objects.get, Pace(), Contacts("me", rng))
     for _ in range(200):
         urgent = rng.choice("abc")
         wanted = {name: Wanted(rng.randrange(4), rng.getrandbits(64) | 1, urgent=name == urgent) for name in objects}
-        gift = giver.answer(wanted.items(), 0.0)
-        assert gift == Upload(urgent, wanted[urgent].first, 0)
-        giver.end(gift, arrived=rng.random() < 0.8)
+        upload = uploader.answer(wanted.items(), 0.0)
+        assert upload == Upload(urgent, wanted[urgent].first, 0)
+        uploader.end(upload, arrived=rng.random() < 0.8)
         objects[urgent].check()
 
 
 @pytest.mark.parametrize("usual_s", [0.01, 2.0, 100.0])
-def test_a_piece_becomes_urgent_while_the_runtime_waits_for_it_and_nobody_sends_it(usual_s):
+def test_a_piece_becomes_urgent_while_the_runtime_waits_for_it_and_no_peer_sends_it(usual_s):
     pace, pieces, late = Pace(), Pieces(PIECE_BYTES * 3, PIECE_BYTES), URGENT_S_MAX + 1
     pace.note(PIECE_BYTES, usual_s)
     assert [pace.wanted(pieces, now).urgent for now in (0.0, URGENT_S, late)] == [False, False, True]
@@ -287,9 +291,9 @@ def test_a_leader_whose_registry_is_slow_passes_on_what_is_urgent():
     pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
     pace.note(PIECE_BYTES, 0.1)
     pieces.begin(0, Arrival(PIECE_BYTES, 0.0, 0, 10))
-    giver = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
-    assert giver.answer([("it", Wanted(0, 1, {0: 10}, urgent=True))], 5.0) == Nothing()
-    assert giver.answer([("it", Wanted(0, 1, {0: 9}, urgent=True))], 5.0) == Upload("it", 0, 9)
+    uploader = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
+    assert uploader.answer([("it", Wanted(0, 1, {0: 10}, urgent=True))], 5.0) == Nothing()
+    assert uploader.answer([("it", Wanted(0, 1, {0: 9}, urgent=True))], 5.0) == Upload("it", 0, 9)
 
 
 def test_a_piece_that_is_nearly_there_gets_more_time():

@@ -1,7 +1,7 @@
 """A simulated cluster with pushed images.
 
-The replica and the directory are the product's own. Gossip, the connections, the runtimes and the free space are
-simulated, and the ten minutes of replaced and unused images last `UNUSED_S`.
+The replica and the directory are the real ones. Gossip, the connections, the runtimes and the free space are simulated.
+Replaced and unused images are kept for `UNUSED_S` instead of ten minutes.
 """
 
 from __future__ import annotations
@@ -121,13 +121,13 @@ class Machine:
             await upload.abort()
 
     async def push(self, name, layer):
-        """Returns the digest and the holders."""
+        """Push an image with this layer, and return its digest and its holders."""
         await self.upload(layer)
         record, holders = await self.names.push(name, manifest_of(layer))
         return record.digest, holders
 
     async def pull(self, name):
-        """The digest of the complete image that a tag means, or None if it means none."""
+        """Pull the whole image that a tag resolves to and return its digest, or None if the tag does not exist."""
         try:
             content = await self.images.open(Request(name.repository, Kind.MANIFEST, name.reference))
         except NotFoundError:
@@ -164,7 +164,7 @@ class Machine:
     def reaches(self, other):
         return other is not self and bool(other.tasks) and other.side == self.side
 
-    # As a gossip node.
+    # The gossip node's interface.
 
     def add(self, key):
         if not self.holds(key) and len(self.cells[self.name]) < self.keys_max:
@@ -208,7 +208,7 @@ class Machine:
     def gauges(self):
         return SimpleNamespace(owners_behind=sum(each.name not in self.cells for each in self.world.reached_by(self)))
 
-    # As the source of other nodes' blobs.
+    # The source from which this node fetches other nodes' blobs.
 
     async def open(self, request):
         await asyncio.sleep(self.world.chance.uniform(0, 0.5) + 2 * CALM_S * self.is_slow)
@@ -299,7 +299,7 @@ class World:
             for machine in self.running:
                 machine.forget_the_dead()
                 for other in self.reached_by(machine):
-                    if self.chance.random() < 0.8:  # the others are late
+                    if self.chance.random() < 0.8:  # otherwise the update arrives in a later round
                         machine.hear(other)
 
 
@@ -313,7 +313,7 @@ def manifest_of(layer):
 
 
 def scene(count, zones=1, expiry_s=0):
-    """Runs a test in a world of its own."""
+    """Return a decorator that runs a test in a new `World`, in simulated time."""
 
     def decorate(test):
         def run(tmp_path, caplog):

@@ -1,13 +1,14 @@
-"""A simulated day of rollouts: how much of what nodes fetch for them is then used by a pod.
+"""Simulates a day of rollouts, and measures how much of what nodes prefetch is then used by a pod.
 
     python -m tests.simulation.rollout_day [--seeds N]
 
-Each of 24 nodes (4 of another architecture) runs the product's `Following`. Gossip is instant, a pull takes 30 s, and a
-pod is ready 30 s after its start. All images have the same size. The day has:
+Each of 24 nodes (4 of another architecture) runs the real code of `mirror.prefetch.following`. Gossip is instant, a
+pull takes 30 s, and a pod is ready 30 s after its start. All images have the same size. The day has:
 
 - DaemonSets with versions, commit hashes, digests and a moving tag: ten plain rollouts, one that is rolled back when it
   is complete, one that is abandoned after its first node, and a canary that is promoted after three hours;
-- Deployments with 3, 8 and 16 replicas that the scheduler spreads: four rollouts each, and a canary that stays one;
+- Deployments with 3, 8 and 16 replicas that the scheduler spreads: four rollouts each, and a canary that is never
+  promoted;
 - postgres 15 and 16 side by side, with pods that move to other nodes, and a patch release for each;
 - CI jobs on four nodes, which pull 300 tags of a repository that a Deployment uses too.
 """
@@ -83,7 +84,7 @@ class Machine:
             clock=lambda: day.now,
         )
         self.pods: list[Use] = []
-        self.staged: dict[str, float] = {}  # until when
+        self.staged: dict[str, float] = {}  # the time at which each staged image expires
         self.fetching: tuple[str, float] | None = None
 
     def start(self, use: Use) -> Process:
@@ -100,13 +101,13 @@ class Machine:
     def place(self, use: Use) -> None:
         self.node.add(content_key(use.digest))
         self.pods.append(use)
-        self._tell()
+        self._publish_uses()
 
     def stop(self, use: Use) -> None:
         self.pods.remove(use)
-        self._tell()
+        self._publish_uses()
 
-    def _tell(self) -> None:
+    def _publish_uses(self) -> None:
         self.uses.tell(set(self.pods))
         self.following.used(frozenset(self.pods))
 
@@ -120,7 +121,7 @@ class Machine:
         if self.fetching and self.fetching[1] <= now:
             name, self.fetching = self.fetching[0], None
             self.wishes.ends(name, seconds=PULL_S)
-            if not self.node.holds(content_key(parse_image_name(name)[1])):  # or a pod has taken the pull over
+            if not self.node.holds(content_key(parse_image_name(name)[1])):  # otherwise a pod has taken over the pull
                 self.staged[name] = now + STAGED_S
                 self.day.fetched[self.day.kind(name)] += 1
                 self.day.staged_max = max(self.day.staged_max, len(self.staged))
@@ -136,7 +137,7 @@ class Day:
     """`fetched` and `used` count staged images by kind of workload; `pulls` counts pods whose node lacked the image."""
 
     def __init__(self, seed: int) -> None:
-        self.now, self.chance = 0.0, random.Random(seed)
+        self.now, self.rng = 0.0, random.Random(seed)
         self.cluster = SharedCluster()
         self.cluster.groups = defaultdict(Counter)
         self.fetched, self.used, self.pulls, self.counted = Counter(), Counter(), Counter(), Counter()
@@ -186,18 +187,18 @@ class Day:
         yield self._ci()
 
     def _commit(self) -> str:
-        return f"{self.chance.getrandbits(40):010x}"
+        return f"{self.rng.getrandbits(40):010x}"
 
     def _pause(self, times: int) -> float:
-        """So many of these pauses fit into the day."""
-        return self.chance.uniform(0.3, 1.0) * 20 * HOUR / times
+        """Return a random pause, short enough that `times` of them fit into the day."""
+        return self.rng.uniform(0.3, 1.0) * 20 * HOUR / times
 
     def _daemon_set(self, versions: list[Use]) -> Process:
         for each in self.machines:
             each.place(versions[0])
         for old, new in itertools.pairwise(versions):
             yield self._pause(len(versions) - 1)
-            yield from self._replace(self.chance.sample(self.machines, len(self.machines)), old, new)
+            yield from self._replace(self.rng.sample(self.machines, len(self.machines)), old, new)
 
     def _replace(self, machines: list[Machine], old: Use, new: Use) -> Process:
         for each in machines:
@@ -210,46 +211,46 @@ class Day:
         for each in self.machines:
             each.place(old)
         yield self._pause(2)
-        first, *rest = self.chance.sample(self.machines, len(self.machines))
+        first, *rest = self.rng.sample(self.machines, len(self.machines))
         yield from self._replace([first], old, new)
         yield 3 * HOUR if promoted else 300.0
         yield from self._replace(rest, old, new) if promoted else self._replace([first], new, old)
 
     def _deployment(self, versions: list[Use], replicas: int) -> Process:
         """A new pod starts before an old one stops. The scheduler spreads the pods of one version."""
-        places = self.chance.sample(self.machines[:20], replicas)
-        for each in places:
+        hosts = self.rng.sample(self.machines[:20], replicas)
+        for each in hosts:
             each.place(versions[0])
         for old, new in itertools.pairwise(versions):
             yield self._pause(len(versions) - 1)
-            before, places = places, self.chance.sample(self.machines[:20], replicas)
-            for leaving, coming in zip(before, places, strict=True):
+            before, hosts = hosts, self.rng.sample(self.machines[:20], replicas)
+            for leaving, coming in zip(before, hosts, strict=True):
                 yield from coming.start(new)
                 yield READY_S
                 leaving.stop(old)
 
     def _lasting_canary(self, canary: Use) -> Process:
         yield self._pause(1)
-        yield from self.chance.choice(self.machines[:20]).start(canary)
+        yield from self.rng.choice(self.machines[:20]).start(canary)
 
     def _database(self, major: int) -> Process:
         """Six pods. Each hour one moves to another node, and at noon all are updated where they are."""
-        version, places = image(f"db/postgres:{major}.1"), self.chance.sample(self.machines[:20], 6)
-        for each in places:
+        version, hosts = image(f"db/postgres:{major}.1"), self.rng.sample(self.machines[:20], 6)
+        for each in hosts:
             each.place(version)
         for hour in range(24):
-            yield self.chance.uniform(0.5, 1.5) * HOUR
-            places.pop(0).stop(version)
-            places.append(self.chance.choice(self.machines[:20]))
-            yield from places[-1].start(version)
+            yield self.rng.uniform(0.5, 1.5) * HOUR
+            hosts.pop(0).stop(version)
+            hosts.append(self.rng.choice(self.machines[:20]))
+            yield from hosts[-1].start(version)
             if hour == 12:
                 old, version = version, image(f"db/postgres:{major}.2")
-                yield from self._replace(places, old, version)
+                yield from self._replace(hosts, old, version)
 
     def _ci(self) -> Process:
         for _ in range(300):
-            yield self.chance.uniform(0, 260)
-            runner, build = self.chance.choice(self.machines[:4]), image(f"ci/shop:{self._commit()}")
+            yield self.rng.uniform(0, 260)
+            runner, build = self.rng.choice(self.machines[:4]), image(f"ci/shop:{self._commit()}")
             yield from runner.start(build)
             yield 120.0
             runner.stop(build)

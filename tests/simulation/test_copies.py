@@ -1,7 +1,7 @@
-"""Many nodes that each decide alone whether to fetch an image: enough have it, not many more, and it comes to rest.
+"""Nodes decide independently whether to fetch a copy of an image. Enough do, not many more, and the fetching stops.
 
-Images come into use and go out of it, nodes die and come back empty, kubelets delete what no pod uses, disks are full,
-and for a while the cluster is in two halves. A failure names its seed, which repeats it.
+Images go in and out of use, nodes die and come back empty, kubelets delete what no pod uses, disks are full, and for a
+while the cluster is split in two. A failure names its seed, which reproduces it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PULL_S = (30, 600)
 
 @dataclass
 class Runtime:
-    """A node with its runtime: what runs, what is being pulled until when, and the decisions."""
+    """A node with its runtime: the running images, the pulls with their end times, and its `Copies` logic."""
 
     node: SharedNode
     uses: ClusterUses
@@ -53,7 +53,7 @@ class Runtime:
 
 class Simulation:
     def __init__(self, seed: int, wanted: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.wanted = wanted
         self.cluster = SharedCluster()
         self.now = 0.0
@@ -64,7 +64,7 @@ class Simulation:
         node = self.cluster.add(f"node-{number}", ZONES[number % len(ZONES)])
         uses = ClusterUses(node)  # type: ignore[arg-type]
         uses.say(UseWord.COPIES)
-        return Runtime(node, uses, Copies(node, uses), full=self.chance.random() < 0.1)  # type: ignore[arg-type]
+        return Runtime(node, uses, Copies(node, uses), full=self.rng.random() < 0.1)  # type: ignore[arg-type]
 
     def run_pod(self, runtime: Runtime, root: Digest) -> None:
         runtime.running.add(root)
@@ -74,11 +74,11 @@ class Simulation:
         on_side = [each for each in self.runtimes.values() if each.node.side == side]
         return set().union(*(each.running for each in on_side))
 
-    def happen(self) -> None:
-        """Something that goes on in a cluster."""
-        runtime = self.chance.choice(list(self.runtimes.values()))
-        root = self.chance.choice(list(IMAGES))
-        match self.chance.choice(("run", "stop", "die", "collect")):
+    def random_event(self) -> None:
+        """Apply one random event."""
+        runtime = self.rng.choice(list(self.runtimes.values()))
+        root = self.rng.choice(list(IMAGES))
+        match self.rng.choice(("run", "stop", "die", "collect")):
             case "run":
                 self.run_pod(runtime, root)
             case "stop":
@@ -91,19 +91,19 @@ class Simulation:
                     runtime.delete(each)
 
     def pass_time(self, seconds: float, events: float) -> None:
-        """Let all nodes look at their copies once a minute; `events` is how likely something happens in one."""
+        """Let all nodes check their copies once a minute. `events` is the probability of an event in each minute."""
         until = self.now + seconds
         while self.now < until:
             self.now += COPIES_S
-            if self.chance.random() < events:
-                self.happen()
+            if self.rng.random() < events:
+                self.random_event()
             known = [{root: OBJECTS[root] for root in self.in_use(side)} for side in (0, 1)]
             for runtime in self.runtimes.values():
                 runtime.finish(self.now)
                 wanted = runtime.copies.look(known[runtime.node.side], self.wanted, self.now)
                 for root in filter(None, wanted):
                     if not runtime.full and root not in runtime.pulling:
-                        runtime.pulling[root] = self.now + self.chance.uniform(*PULL_S)
+                        runtime.pulling[root] = self.now + self.rng.uniform(*PULL_S)
                         runtime.node.add(content_key(root))  # the manifest comes first
                         self.fetched.append(self.now)
 
@@ -121,7 +121,7 @@ class Simulation:
 def test_images_in_use_get_enough_copies_and_then_nothing_moves(seed: int, wanted: int) -> None:
     simulation = Simulation(seed, wanted)
     for root in list(IMAGES)[:6]:
-        simulation.run_pod(simulation.chance.choice(list(simulation.runtimes.values())), root)
+        simulation.run_pod(simulation.rng.choice(list(simulation.runtimes.values())), root)
     simulation.pass_time(2 * 3600, events=0.3)
     half = list(simulation.runtimes.values())[: NODES // 2]
     for runtime in half:
@@ -133,7 +133,7 @@ def test_images_in_use_get_enough_copies_and_then_nothing_moves(seed: int, wante
     simulation.check()
     before = len(simulation.fetched)
     simulation.pass_time(3600, events=0.0)
-    assert len(simulation.fetched) == before, "it has come to rest"
+    assert len(simulation.fetched) == before, "no more copies are fetched"
 
 
 def test_a_quiet_cluster_makes_just_the_copies_that_are_wanted() -> None:

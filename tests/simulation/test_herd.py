@@ -1,4 +1,4 @@
-"""A herd of two hundred nodes in simulated time keeps to its budgets, whatever happens to it; see the benchmark."""
+"""A simulated rollout to two hundred nodes meets its budgets in every scene of `tests.benchmark.herd_simulation`."""
 
 from __future__ import annotations
 
@@ -33,6 +33,6 @@ def test_agents_that_are_short_of_cpu_take_one_copy(pieces: bool) -> None:
 
 
 @pytest.mark.release
-def test_they_take_many_if_all_ask_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_agents_that_are_short_of_cpu_take_many_copies_if_all_ask_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Plan, "_is_crowd", lambda _: False)
     assert run(play(BUSY, Options(nodes=NODES, registry=1.0, downlink=1.0, seed=1))).upstream > 5

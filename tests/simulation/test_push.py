@@ -24,9 +24,9 @@ from tests.simulation.push_world import CALM_S, DAY_S, FORGOTTEN_S, NAMES, UNUSE
 
 
 class Scenario:
-    """Random events. `allowed` is the oracle: what each name may mean in the end.
+    """Applies random events. `allowed` is the oracle: the digests that each name may resolve to in the end.
 
-    `used` has the images that must stay, by name and digest, with the machine that runs each.
+    `used` maps the images that must stay, by name and digest, to the machine that runs each.
     """
 
     def __init__(self, world):
@@ -41,7 +41,7 @@ class Scenario:
         layer = self.world.layer()
         if removes:
             self.used = {key: user for key, user in self.used.items() if key[0] != name}
-        meant = None if removes else Digest.of(manifest_of(layer))
+        resolved = None if removes else Digest.of(manifest_of(layer))
         task = asyncio.create_task(machine.names.remove(name) if removes else machine.push(name, layer))
         machine.tasks.append(task)
         if interrupted:
@@ -57,8 +57,8 @@ class Scenario:
             assert isinstance(task.exception(), NoSpaceError), repr(task)
             return
         assert is_confirmed or interrupted or not self.is_calm, repr(task)
-        # In a calm cluster the newest confirmed change wins. A partition leaves that to the clocks.
-        self.allowed[name] = {meant} if is_confirmed and self.is_calm else self.allowed[name] | {meant}
+        # In a healthy cluster the newest confirmed change wins. In a partition the clocks decide.
+        self.allowed[name] = {resolved} if is_confirmed and self.is_calm else self.allowed[name] | {resolved}
         if interrupted:
             await self.calm_down()
 
@@ -87,7 +87,7 @@ class Scenario:
         await self.calm_down()
 
     async def switch_off(self):
-        """It misses changes, and returns with its old disk."""
+        """Switch off one machine. It misses changes, and later returns with its old disk."""
         if not self.away:
             await self.calm_down()
             self.away.append(self.chance.choice(self.world.running))
@@ -146,7 +146,7 @@ class Scenario:
         await self.calm_down()
 
     async def expire(self):
-        """All images reach their date. Those in use stay until their containers end."""
+        """Let all images expire. Those in use stay until their containers end."""
         self.world.later_s += 31 * DAY_S
         await asyncio.sleep(FORGOTTEN_S + UNUSED_S)
         in_use = {use.digest for machine in self.world.running for use in machine.uses}
@@ -170,10 +170,10 @@ class Scenario:
         await asyncio.sleep(CALM_S)
         self.is_calm = True
         for name in NAMES:
-            (meant,) = await self.world.meanings(name)
-            assert meant in self.allowed[name], name
-            if meant is not None:
-                holders = self.world.holders(name, meant)
+            (resolved,) = await self.world.meanings(name)
+            assert resolved in self.allowed[name], name
+            if resolved is not None:
+                holders = self.world.holders(name, resolved)
                 assert len(holders) == 3, name
                 zones = {each.zone for each in self.world.running}
                 assert len({each.zone for each in holders}) == min(3, len(zones)), name

@@ -1,6 +1,7 @@
-"""What stays and what goes while a team builds, signs, deploys and rolls back, and nobody cleans up.
+"""Tests which pushed images are kept and which are deleted while a team builds, signs, deploys and rolls back.
 
-`pytest tests/simulation/test_push_lifetimes.py -m release -s` simulates whole years, and prints names and bytes.
+The team never cleans up. `pytest tests/simulation/test_push_lifetimes.py -m release -s` simulates whole years, and
+prints the numbers of names and bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from tests.unit.push.agents import descriptor, index, manifest
 APP = Repository("skvaller.internal", "app")
 DEV, STAGING, PROD = TAGS = [Name(APP, Tag(each)) for each in ("dev", "staging", "prod")]
 COLLECTED_S = UNUSED_S + 3 * CALM_S
-"""By then a replaced or unused image has gone, and its referrers have followed."""
+"""The time in which a replaced or unused image and its referrers are deleted."""
 NAMES_PER_BUILD = 5
 
 
@@ -52,7 +53,7 @@ class Build:
         return self
 
     async def verify(self, machine, name=None):
-        """Pull it with all its referrers."""
+        """Pull the build with all its referrers."""
         assert await pull(machine, name or self.name) == self.digest
         await pull(machine, self.cosign)
         for subject, referrer in self.referrers.items():
@@ -104,7 +105,7 @@ class Team:
         await self.chance.choice([self.deploy] * 5 + [self.promote] * 4 + [self.replace_a_node])()
 
     async def retag(self, tag, build):
-        """Only the index is sent, so all else has to be there still."""
+        """Point a tag at an earlier build. Only the index is sent, so all its parts must still exist."""
         await self.chance.choice(self.world.running).names.push(tag, build.index)
         self.tags[tag] = build
 
@@ -148,7 +149,8 @@ def test_daily_work_needs_no_housekeeping(tmp_path, seed, days):
                     continue
                 await asyncio.sleep(COLLECTED_S)
                 await team.verify()
-                builds = len({*team.tags.values(), *team.deployed.values()}) + 2  # those that ended today
+                # plus the builds that were replaced today
+                builds = len({*team.tags.values(), *team.deployed.values()}) + 2
                 names = max(each.replica.catalog.count_images() for each in world.running)
                 assert names <= NAMES_PER_BUILD * builds + len(TAGS), f"day {day}"
                 history.append((names, sum(each.directory.blobs.bytes for each in world.running)))
@@ -233,7 +235,7 @@ async def test_a_referrer_stays_if_it_has_a_tag_or_its_repository_never_had_the_
 
 
 @scene(3)
-async def test_provenance_that_an_earlier_release_left_behind_goes(world):
+async def test_provenance_that_an_earlier_release_left_behind_is_deleted(world):
     await (machine := world.running[0]).upload(b"{}")
     await push_by_digest(machine, manifest(subject=descriptor(b"a platform of an old build")))
     await machine.replica.commits.remove(Name(APP, Digest.of(b"a platform of an old build")), None)
@@ -242,7 +244,7 @@ async def test_provenance_that_an_earlier_release_left_behind_goes(world):
 
 
 @scene(1)
-async def test_what_0_2_stored_stays_in_every_repository_when_its_nodes_are_replaced(world):
+async def test_images_stored_by_0_2_stay_visible_in_every_repository_when_their_nodes_are_replaced(world):
     (first,), prod = world.running, Repository("skvaller.internal", "prod")
     old = await Build(world).push(first, DEV)
     for file in first.path.glob("records/*"):

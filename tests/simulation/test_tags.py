@@ -1,8 +1,8 @@
-"""A seeded model of tags: the agents' own classes against an oracle that remembers what really happened.
+"""A seeded model of tag resolution, which checks the agents' real classes against an oracle of what really happened.
 
 Registries move and delete tags, and go down. Nodes of two platforms import, pull, copy, remove, restart and die. Gossip
-is one shared index without delay; a stopped agent's elements stay in it until the others forget that agent.
-`pytest tests/simulation/test_tags.py -k 7` repeats a seed.
+is one shared index without delay. A stopped agent's keys stay in it until the others forget that agent. `pytest
+tests/simulation/test_tags.py -k 7` repeats a seed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from tests.lab.cache import run
 SEEDS, STEPS, NODES = range(10), 120, 5
 APP = Repository("registry.test", "app")
 TAGS = PUBLISHED, LOCAL = Tag("published"), Tag("local")
-"""The registry never has the second one."""
+"""The registry never has the tag `local`."""
 ARCHITECTURES = ("amd64", "arm64")
 SKEW_S = 20
 
@@ -86,7 +86,7 @@ class Member:
 
 
 class ReleasedAgent:
-    """What an agent of 53c9dd9 does with tags."""
+    """The tag handling of an agent at commit 53c9dd9."""
 
     def __init__(self, machine, member, released):
         self.machine, self.member, self.names = machine, member, {}
@@ -115,7 +115,7 @@ class ReleasedAgent:
 
 
 class Agent:
-    """Today's classes, put together as in `mirror.app`."""
+    """The current tag handling, wired as in `mirror.app`."""
 
     def __init__(self, machine, member):
         self.machine, self.member, self.advertised, world = machine, member, Advertised(), machine.world
@@ -155,7 +155,9 @@ class Agent:
 
 @dataclass
 class Held:
-    """An image in a store; `witnessed` is the oracle's: the last events that its node had the chance to note on it."""
+    """An image in a store. `witnessed` belongs to the oracle: the latest events that its node could have recorded on
+    it.
+    """
 
     arrival: Arrival
     notes: list[str]
@@ -169,11 +171,11 @@ class Machine:
 
     def __init__(self, world, architecture, *, old):
         self.world, self.architecture, self.old = world, architecture, old
-        self.skew_s = world.dice.uniform(-SKEW_S, SKEW_S)
+        self.skew_s = world.rng.uniform(-SKEW_S, SKEW_S)
         self.images, self.names, self.members = {}, {}, []
         self.agent = self.shadow = None
         self.heard = 0
-        """The oracle's: the last answer that the registry gave while this agent ran."""
+        """For the oracle: the registry's last response while this agent was running."""
 
     def now(self):
         return self.world.now + self.skew_s
@@ -215,7 +217,7 @@ class Machine:
         self.emit(ContentRemoved(digest))
 
     async def remember(self, request, digest):
-        """containerd writes its own names."""
+        """Do nothing, because containerd records its own image names."""
 
     async def read_notes(self):
         return {digest: held.notes for digest, held in self.images.items()}
@@ -237,18 +239,18 @@ class World:
     """The registry, the machines and the oracle."""
 
     def __init__(self, seed, blobs, released, *, mixed):
-        self.dice, self.blobs, self.released, self.mixed = random.Random(seed), blobs, released, mixed
+        self.rng, self.blobs, self.released, self.mixed = random.Random(seed), blobs, released, mixed
         self.now, self.up, self.keeps, self.published = 1.8e9, True, seed % 2 == 0, None
         self.index, self.shadow_index = Index(group_of), Index(group_of)
         self.architectures = {}
         self.archives = []
         self.history = []
-        """The registry's answers, in order; None stands for an invalidation."""
+        """The digests that the registry returned for the tag, in order. None stands for an invalidation."""
         self.checked = Counter()
         self.machines = [self.new_machine(number) for number in range(NODES)]
 
     def new_machine(self, number):
-        machine = Machine(self, ARCHITECTURES[number % 2], old=self.mixed and self.dice.random() < 0.5)
+        machine = Machine(self, ARCHITECTURES[number % 2], old=self.mixed and self.rng.random() < 0.5)
         machine.start()
         return machine
 
@@ -276,7 +278,7 @@ class World:
         return [each for each in self.running if digest in each.images]
 
     async def resolve(self, request):
-        """As a source: the registry for a tag, the running nodes for a digest."""
+        """Act as a source: resolve a tag at the registry, and a digest at the running nodes."""
         if isinstance(request.reference, Digest):
             if not self.holders(request.reference):
                 raise NotFoundError("nobody holds it")
@@ -288,12 +290,12 @@ class World:
         return Descriptor("m/t", self.published, 1)
 
     async def step(self):
-        self.now += self.dice.choices([0, 0.3, 2, 90, 7200, 100_000], [6, 6, 6, 4, 2, 1])[0]
+        self.now += self.rng.choices([0, 0.3, 2, 90, 7200, 100_000], [6, 6, 6, 4, 2, 1])[0]
         actions = {self.pull: 12, self.outage: 3, self.push: 3, self.delete: 1, self.invalidate: 1, self.load: 4}
         actions |= {self.copy: 3, self.remove: 2, self.stop: 2, self.start: 4, self.lose: 1}
         actions |= {self.miss_a_move: 2} if self.mixed else {}
-        [action] = self.dice.choices(list(actions), list(actions.values()))
-        await action(self.dice.choice(self.running))
+        [action] = self.rng.choices(list(actions), list(actions.values()))
+        await action(self.rng.choice(self.running))
         await self.settle()
 
     async def settle(self):
@@ -306,11 +308,11 @@ class World:
         self.up = not self.up
 
     async def push(self, _):
-        self.now += 3 * SKEW_S * self.mixed  # an old agent dates an answer by its own clock alone
+        self.now += 3 * SKEW_S * self.mixed  # an old agent dates a response only by its own clock
         earlier = list(filter(None, self.history))
-        rolls_back = earlier and self.dice.random() < 0.3
-        self.published = self.dice.choice(earlier) if rolls_back else self.build(*ARCHITECTURES)
-        self.archives += [(PUBLISHED, self.published)] * (self.dice.random() < 0.5)
+        rolls_back = earlier and self.rng.random() < 0.3
+        self.published = self.rng.choice(earlier) if rolls_back else self.build(*ARCHITECTURES)
+        self.archives += [(PUBLISHED, self.published)] * (self.rng.random() < 0.5)
 
     async def delete(self, _):
         self.published = None
@@ -325,26 +327,26 @@ class World:
         """Import a new archive, or an old one again."""
         self.now += 3 * SKEW_S
         suitable = [each for each in self.archives if machine.architecture in self.architectures[each[1]]]
-        if not suitable or self.dice.random() < 0.5:
-            suitable = [(self.dice.choice(TAGS), self.build(machine.architecture))]
+        if not suitable or self.rng.random() < 0.5:
+            suitable = [(self.rng.choice(TAGS), self.build(machine.architecture))]
             self.archives += suitable
-        tag, digest = self.dice.choice(suitable)
+        tag, digest = self.rng.choice(suitable)
         machine.store(digest, tag, pulled=False)
 
     async def copy(self, machine):
         if images := [digest for each in self.running for digest in each.images]:
-            machine.store(self.dice.choice(images), pulled=True)
+            machine.store(self.rng.choice(images), pulled=True)
 
     async def remove(self, machine):
         if machine.images:
-            machine.remove(self.dice.choice(list(machine.images)))
+            machine.remove(self.rng.choice(list(machine.images)))
 
     async def stop(self, machine):
         """Stop one agent, or restart all of them."""
-        everyone = self.running if len(self.running) == 1 or self.dice.random() < 0.3 else []
+        everyone = self.running if len(self.running) == 1 or self.rng.random() < 0.3 else []
         for each in everyone or [machine]:
             each.agent = each.shadow = None
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             machine.forget()
         self.now += 4 * SKEW_S
         for each in everyone:
@@ -352,13 +354,13 @@ class World:
 
     async def start(self, _):
         self.now += 4 * SKEW_S
-        self.dice.choice([each for each in self.machines if not each.agent] or self.machines).start()
+        self.rng.choice([each for each in self.machines if not each.agent] or self.machines).start()
 
     async def miss_a_move(self, _):
-        """A tag moves while some updated agents are away. An old agent pulls it and restarts, and an outage begins."""
+        """Move a tag while some updated agents are down. An old agent pulls it and restarts, and an outage begins."""
         if not (old := [each for each in self.running if each.old]):
             return
-        away, puller = self.dice.sample(self.updated, self.dice.randint(0, len(self.updated))), self.dice.choice(old)
+        away, puller = self.rng.sample(self.updated, self.rng.randint(0, len(self.updated))), self.rng.choice(old)
         for each in away:
             each.agent = each.shadow = None
         self.up = True
@@ -376,7 +378,7 @@ class World:
         self.machines[number] = self.new_machine(number)
 
     async def pull(self, machine, tag=None):
-        tag, got, before = tag or self.dice.choices(TAGS, [2, 1])[0], None, None
+        tag, got, before = tag or self.rng.choices(TAGS, [2, 1])[0], None, None
         with suppress(SourceError):
             before = await machine.shadow.resolve(tag)
         with suppress(SourceError):
@@ -399,7 +401,7 @@ class World:
         if got and self.up and tag == PUBLISHED and self.published:
             self.witness(answer=len(self.history))
 
-    # The oracle. Events are known by their position in the history, from 1.
+    # The oracle. An event is identified by its position in the history, counting from 1.
 
     def answers(self, tag):
         return [number for number, each in enumerate(self.history, 1) if each] if tag == PUBLISHED else []
@@ -409,7 +411,7 @@ class World:
         return max((held.witnessed.get((kind, PUBLISHED), 0) for held in images), default=0)
 
     def witness(self, **events):
-        """Running nodes pass on what they know to those that hold an image that the tag pointed to."""
+        """Record the newest events on each running node that holds an image that the tag has pointed to."""
         newest = {kind: events.get(kind) or self.witnessed(kind) for kind in ("answer", "recall")}
         meant = self.history[newest["answer"] - 1] if newest["answer"] else None
         for machine in self.updated:
@@ -419,7 +421,7 @@ class World:
                     held.witnessed = {(kind, PUBLISHED): event for kind, event in newest.items()}
 
     def right_image(self, machine, tag):
-        """The image that the pull has to give if a running node holds it; None if the cluster need not know."""
+        """Return the image that a pull must get if a running node holds it, or None if the cluster need not know it."""
         if answers := self.answers(tag):
             return self.history[answers[-1] - 1] if self.witnessed("answer") == answers[-1] else None
         names = [(name, each) for each in self.machines if (name := each.names.get(tag))]
@@ -439,7 +441,7 @@ class World:
         if self.up and tag == PUBLISHED and None in self.history:
             if not any(self.history[self.history.index(None) :]) or self.history[-1] is None:
                 recall = self.witnessed("recall")
-                assert got is None or not recall or any(self.history[recall:]), "a recalled image"
+                assert got is None or not recall or any(self.history[recall:]), "an invalidated image"
                 self.checked["recalled"] += bool(recall)
             return
         if (right := self.right_image(machine, tag)) and self.holders(right):
@@ -452,9 +454,11 @@ class World:
             self.checked["no older image"] += 1
 
     def check_mixed(self, machine, tag, got, before):
-        """What gave the right image with the released agents still does, while any agent knows the newest answer.
+        """Assert that a pull that was right with the released agents still is, while any agent knows the newest
+        response.
 
-        Once none does, the image looks like an import, and an earlier answer may win: see the test of two histories.
+        Once none does, the image looks like an import and an earlier response may win. See
+        `test_an_old_agents_forgotten_pull_looks_like_the_import_of_an_old_archive`.
         """
         if not machine.old:
             self.check_not_older(tag, got)
@@ -468,14 +472,16 @@ class World:
                 self.checked["as before"] += 1
 
     def is_forgotten(self, answer):
-        """Whether no running agent publishes the answer, has it in its store, or is an updated one that heard it."""
+        """Return whether no running agent publishes the response, has it in its store, or is an updated one that saw
+        it.
+        """
         published = any(each.shadow.tags.known(APP, PUBLISHED, each.now()).verified for each in self.running)
         return not published and answer not in {self.witnessed("answer"), *(each.heard for each in self.updated)}
 
 
 @pytest.mark.parametrize("mixed", [False, True], ids=["alone", "mixed"])
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_a_tag_gives_the_right_image_or_nothing(seed, mixed, released, tmp_path):
+async def test_a_tag_resolves_to_the_right_image_or_fails(seed, mixed, released, tmp_path):
     assert await play(World(seed, tmp_path, released, mixed=mixed))
 
 
@@ -505,9 +511,9 @@ async def test_an_agent_repeats_an_old_agents_answer_to_a_node_that_returns_with
 
 
 async def test_an_old_agents_forgotten_pull_looks_like_the_import_of_an_old_archive(released, tmp_path):
-    """Two histories need different images and end in the same elements, so no rule can be right in both.
+    """Two histories need different images but end with the same keys, so no rule can be right in both.
 
-    The rule is right after the import. Otherwise each start of K3s could bring an old image back.
+    The rule is the one that is right after the import. Otherwise each start of K3s could bring an old image back.
     """
     endings = []
     for is_import in (True, False):
@@ -532,7 +538,8 @@ async def test_an_import_over_a_copy_by_digest_is_not_taken_for_a_pull(named_els
     await restart_in_an_outage(world, puller, copier)
     archive = world.build(*ARCHITECTURES)
     for machine, tag in [(old, PUBLISHED)] * named_elsewhere + [(copier, None), (copier, PUBLISHED)]:
-        world.now += 0 if named_elsewhere else 3 * SKEW_S  # without another name, only the dates tell it from a pull
+        # without another name, only the dates distinguish it from a pull
+        world.now += 0 if named_elsewhere else 3 * SKEW_S
         machine.store(archive, tag, pulled=tag is None)
         await world.settle()
     assert await puller.agent.resolve(PUBLISHED) == world.published
@@ -551,7 +558,7 @@ async def test_an_image_served_by_an_old_agents_name_is_not_taken_for_a_pull(rel
 
 
 async def an_answer_is_stored_and_its_node_stops(released, blobs):
-    """Returns the world, a machine with an old agent, and two stopped updated ones. The first of them has pulled."""
+    """Return the world, a machine with an old agent, and two stopped updated ones, the first of which has pulled."""
     world = World(0, blobs, released, mixed=True)
     for machine in world.machines:
         machine.forget()
@@ -577,7 +584,7 @@ async def restart_in_an_outage(world, *machines):
 
 
 async def play(world):
-    """Returns how many pulls the oracle judged."""
+    """Run the steps, and return how many checks the oracle made."""
     for _ in range(STEPS):
         await world.step()
     world.index.check()
