@@ -11,13 +11,13 @@ import asyncio
 import re
 import secrets
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from tests.lab.process import CommandError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from pathlib import Path
 
     from tests.k8s.image import Image
     from tests.lab import Node
@@ -126,9 +126,11 @@ class Pod:
 
     def _volume(self, volume: Mapping[str, Any], secret: str) -> str:
         if "hostPath" in volume:
-            path = volume["hostPath"]["path"]
-            assert isinstance(path, str)
-            return path
+            path = Path(volume["hostPath"]["path"])
+            if volume["hostPath"]["type"] == "DirectoryOrCreate":
+                path.mkdir(parents=True, exist_ok=True)
+            assert path.is_dir(), f"a kubelet would not start the pod without {path}"
+            return str(path)
         directory = self._node.directory / f"volume-{volume['name']}"
         directory.mkdir()
         if "secret" in volume:

@@ -510,6 +510,30 @@ def test_without_hosts_nothing_of_the_nodes_configuration_is_touched() -> None:
     assert not any("/etc" in volume.get("hostPath", {}).get("path", "") for volume in pod["volumes"])
 
 
+def test_the_job_that_helm_waits_for_avoids_dead_nodes_and_is_not_limited_to_the_agents_nodes() -> None:
+    values = (
+        "--set=nodeSelector.pool=gpu,tolerations[0].operator=Exists",
+        "--set=tolerations[1].key=dedicated,tolerations[2].key=node.kubernetes.io/unreachable",
+    )
+    [job] = [part for part in yaml.safe_load_all(render(*values)) if part and part["kind"] == "Job"]
+    pod = job["spec"]["template"]["spec"]
+    keys = {each["key"] for each in pod["tolerations"]}
+    assert {"dedicated", "node-role.kubernetes.io/control-plane"} <= keys
+    assert "node.kubernetes.io/unreachable" not in keys
+    assert (pod["nodeSelector"], "affinity" in pod) == ({"kubernetes.io/os": "linux"}, False)
+
+
+def test_the_pod_requires_no_directory_of_the_node_except_that_of_containerds_socket() -> None:
+    volumes = objects()["DaemonSet"]["spec"]["template"]["spec"]["volumes"]
+    required = [each["hostPath"]["path"] for each in volumes if each.get("hostPath", {}).get("type") == "Directory"]
+    assert required == ["/run/containerd"]
+
+
+def test_doctor_can_read_containerds_configuration_in_the_agents_container() -> None:
+    mounts = {mount["mountPath"]: mount for mount in container("agent")["volumeMounts"]}
+    assert mounts["/etc/containerd"]["readOnly"] is True
+
+
 def test_the_hook_cleans_up_as_the_pods_do_and_is_left_out_where_there_is_nothing_to_clean() -> None:
     parts = [part for part in yaml.safe_load_all(render()) if part]
     hooks = {part["kind"]: part for part in parts if "helm.sh/hook" in part["metadata"].get("annotations", {})}

@@ -1,4 +1,4 @@
-"""A control plane as a fixture, on the lab's network; the report of a run in which all was green."""
+"""Fixtures for a control plane and its nodes on the lab's network, and the hook that writes the report."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.k8s.cluster.build import kubernetes
+from tests.k8s.cluster.build import coredns, kubernetes
+from tests.k8s.cluster.cluster import AGENT, Cluster, Start
 from tests.k8s.cluster.control_plane import ControlPlane
+from tests.k8s.cluster.nodes import Cgroups, publish_pause
 from tests.k8s.cluster.report import write_report
+from tests.k8s.image import built_image, export_image
 from tests.k8s.tools import require
 from tests.lab.cache import FetchError
 from tests.lab.fetch_containerd import NEWEST, fetch
+from tests.lab.process import Process
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -23,7 +27,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def kubernetes_programs() -> Iterator[Path]:
-    """The programs of Kubernetes, and on PATH a containerd that its kubelet accepts."""
+    """The directory of Kubernetes's programs. It also puts a containerd on PATH that the kubelet supports."""
     require(etcd="apt-get install etcd-server", kubectl="apt-get install kubernetes-client", go="Go, https://go.dev/dl")
     try:
         programs, containerd = kubernetes(), fetch(NEWEST)
@@ -41,8 +45,60 @@ async def control_plane(lab: Lab, kubernetes_programs: Path, tmp_path: Path) -> 
         yield plane
 
 
+@pytest.fixture(scope="session")
+def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An OCI image layout with the agent's image, named `agent`."""
+    layout = tmp_path_factory.mktemp("agent")
+    with built_image() as image:
+        assert image.entrypoint == ["skvaller"]
+        export_image(layout)
+    return layout
+
+
+@pytest.fixture
+def cgroups() -> Iterator[Cgroups]:
+    """The kubelets' cgroups. Request this before `lab`, so that they are removed after its processes have ended."""
+    cgroups = Cgroups()
+    yield cgroups
+    cgroups.remove()
+
+
+@pytest.fixture
+def start_cluster(cgroups: Cgroups, lab: Lab, agent_image: Path, control_plane: ControlPlane, tmp_path: Path) -> Start:
+    """A function that starts a cluster of ready nodes, without the chart."""
+
+    async def start(count: int, *, as_installed: bool) -> Cluster:
+        registry = await lab.add_registry()
+        await publish_pause(registry, tmp_path / "pause")
+        await registry.push(agent_image, "agent", AGENT)
+        await control_plane.start_controllers()
+        cluster = Cluster(lab, control_plane, registry, cgroups, as_installed=as_installed)
+        await cluster.add_nodes(count)
+        return cluster
+
+    return start
+
+
+@pytest.fixture
+async def cluster(start_cluster: Start) -> Cluster:
+    """Three nodes whose containerd can reach the registry."""
+    return await start_cluster(3, as_installed=False)
+
+
+@pytest.fixture
+async def dns(control_plane: ControlPlane) -> AsyncIterator[Process]:
+    """CoreDNS with its Kubernetes plugin at the lab's address. The test starts it."""
+    configuration = control_plane.directory / "Corefile"
+    kubeconfig = control_plane.make_kubeconfig("coredns", "system:masters")
+    zone = f"kubernetes cluster.local {{\n    kubeconfig {kubeconfig}\n  }}"
+    configuration.write_text(f".:53 {{\n  bind {control_plane.address}\n  errors\n  {zone}\n}}\n")
+    process = Process("coredns", [coredns(), "-conf", configuration], control_plane.directory / "coredns.log")
+    yield process
+    await process.stop()
+
+
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    """Write the report when the whole of this directory ran, and passed."""
+    """Write the report if all tests of this directory ran and passed."""
     terminal = session.config.pluginmanager.get_plugin("terminalreporter")
     assert terminal is not None
     whole = {Path(__file__).parent, *Path(__file__).parent.parents}

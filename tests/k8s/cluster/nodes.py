@@ -1,20 +1,20 @@
-"""Nodes of a real Kubernetes on the lab's: to each containerd a kubelet, and a mount namespace for both.
+"""Kubernetes nodes on the lab's machines: a containerd and a kubelet, with their default paths and QoS cgroups.
 
-A DaemonSet names one path for all nodes, and these share one file system. So in each node's mount namespace `ROOT` is
-the node's own directory, and the chart is told paths below it. Each has an /etc of its own, too: on a node whose
-containerd is as it is installed, all that concerns hosts.toml files has its usual place.
-
-Each node keeps its images, its pods' files and the agent's state on a disk of its own, which its kubelet watches with
-the default eviction thresholds.
+The machines share one file system, so each node has a mount namespace with its own /etc, /opt, /run, /var/lib and
+/var/log. Nothing is prepared there that a new node would not have. /var/lib is a separate disk, which the kubelet
+watches with the default eviction thresholds.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
 import re
+import secrets
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -31,109 +31,76 @@ if TYPE_CHECKING:
     from tests.lab import Node, Registry
     from tests.lab.process import Process
 
-ROOT: Final = Path("/mnt")
-"""An empty directory that every machine has."""
-CERTS_D: Final = ROOT / "certs.d"
-
+CERTS_D: Final = Path("/etc/containerd/certs.d")
 PAUSE: Final = "pause:1"
-"""As `tests.lab.node` configures it."""
-"""The image of the container that holds a pod together; the registry must have it."""
+"""The image of each pod's sandbox container."""
 SLEEP: Final = Path("/bin/sleep")
 CHECKSUM: Final = Path("/usr/bin/sha256sum")
 READY_S_MAX: Final = 120
 DISK_BYTES: Final = 3_000_000_000
 
-VALUES: Final[dict[str, object]] = {
-    "containerd.socket": ROOT / "containerd.sock",
-    "containerd.contentDir": ROOT / "root" / "io.containerd.content.v1.content",
-    "hosts.certsDir": CERTS_D,
-    "stateDir": ROOT / "agent",
-}
-"""The chart's values for these nodes."""
-
 
 class KubeNode:
-    """A node of the lab that a kubelet has joined to the cluster."""
+    """A node of the lab with a kubelet.
 
-    def __init__(
-        self,
-        node: Node,
-        plane: ControlPlane,
-        kubelet: Path,
-        registry: Registry,
-        dns: str,
-        *,
-        as_installed: bool,
-        taint: str = "",
-    ) -> None:
+    With `as_installed`, containerd has its default `config_path` and no hosts.toml files. Otherwise `CERTS_D` is the
+    lab's directory, which says where the registries are.
+    """
+
+    def __init__(self, node: Node, plane: ControlPlane, cgroups: Cgroups, *, as_installed: bool) -> None:
         self.node = node
-        self._taints = [f"--register-with-taints={taint}=:NoSchedule"] if taint else []
         self.name = node.name
         self.disk = node.directory / "disk"
+        self.settings: dict[str, object] = {}
+        """Additional settings for the kubelet, which `join` reads."""
         self._as_installed = as_installed
         self._plane = plane
-        mounts: list[str | Path] = [
-            "unshare",
-            "--mount",
-            "--propagation=slave",
-            "sh",
-            "-c",
-            _MOUNTS,
-            "sh",
-            node.directory,
-            ROOT,
-        ]
-        self._holder = node.process("mounts", mounts)
-        self._kubelet_program = kubelet
-        self._registry = registry
-        self._dns = dns
+        self._cgroups = cgroups
+        unshare = ("unshare", "--mount", "--propagation=slave")
+        self._holder = node.process("mounts", [*unshare, "sh", "-c", _MOUNTS, "sh", node.directory])
         self.kubelet: Process
 
-    async def start(self) -> None:
-        """Restart containerd in a mount namespace, and start a kubelet beside it."""
+    async def boot(self, sandbox_image: str) -> None:
+        """Replace the lab's containerd with one that runs in the node's mount namespace and has never pulled."""
         node, directory = self.node, self.node.directory
         await node.containerd.stop()
         await run("sh", "-c", _DISK, "sh", directory, str(DISK_BYTES))
         await self._holder.start()
-        await until(self._mounted, 10)
-        inside = self._enter()
-        network = directory / "cni"
-        network.mkdir()
-        (network / "none.conflist").write_text(
-            json.dumps({"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]})
-        )
-        sandbox = f"{self._registry.name}/{PAUSE}"
-        configuration = directory / "config.toml"
-        if self._as_installed:
-            text = await self.inside("containerd", "config", "default")
-            configuration.write_text(self._at_home(text, network, sandbox))
-            await self.inside("install", "-D", configuration, "/etc/containerd/config.toml")
-            configuration = Path("/etc/containerd/config.toml")
-        else:
-            with configuration.open("a") as config:
-                config.write(_MORE_OF_CONTAINERD.format(network=network, sandbox=sandbox))
-        node.containerd = node.process("containerd-of-pods", [*inside, "containerd", "-c", configuration])
+        await until((directory / "run" / "mounted").exists, 10)
+        network = {"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}
+        (directory / "cni" / "none.conflist").write_text(json.dumps(network))
+
+        text = await self.inside("containerd", "config", "default")
+        text = _replace(text, r"sandbox = '.*'", f"sandbox = '{sandbox_image}'")
+        # Root lacks CAP_SYS_RESOURCE in the containers in which these tests often run.
+        text = _replace(text, "restrict_oom_score_adj = false", "restrict_oom_score_adj = true")
+        if not self._as_installed:
+            await self.inside("mount", "--mkdir", "--bind", node.certs_d, CERTS_D)
+            text = _replace(text, r"(\.registry\]\s+config_path = )'.*'", rf"\1'{CERTS_D}'")
+        (directory / "config.toml").write_text(text)
+        await self.inside("cp", directory / "config.toml", "/etc/containerd/config.toml")
+
+        node.socket.unlink(missing_ok=True)
+        node.socket.symlink_to(directory / "run" / "containerd" / "containerd.sock")
+        node.containerd = node.process("containerd-of-pods", [*self._enter(), "containerd"])
         await node.start()
-        node.content_dir.mkdir(parents=True, exist_ok=True)
-        settings = directory / "kubelet.json"
-        settings.write_text(json.dumps(self._configuration()))
+
+    async def join(self, kubelet: Path, dns: str, taint: str = "") -> None:
+        """Start the kubelet, which registers the node with the taint if one is given."""
+        node = self.node
+        settings = node.directory / "kubelet.json"
+        settings.write_text(json.dumps(self._configuration(dns) | self.settings))
         kubeconfig = self._plane.make_kubeconfig(f"system:node:{self.name}", "system:nodes")
-        self.kubelet = node.process(
-            "kubelet",
-            [
-                *inside,
-                self._kubelet_program,
-                f"--config={settings}",
-                f"--kubeconfig={kubeconfig}",
-                f"--hostname-override={self.name}",
-                f"--node-ip={node.address}",
-                f"--root-dir={directory}/kubelet",
-                f"--cert-dir={directory}/kubelet-certificates",
-                f"--node-labels=topology.kubernetes.io/zone=zone-{self.name}",
-                *self._taints,
-            ],
-        )
-        # What kube-proxy does for the one service that pods need.
+        flags = [
+            f"--config={settings}",
+            f"--kubeconfig={kubeconfig}",
+            f"--hostname-override={self.name}",
+            f"--node-ip={node.address}",
+            f"--node-labels=topology.kubernetes.io/zone=zone-{self.name}",
+            *([f"--register-with-taints={taint}=:NoSchedule"] if taint else []),
+        ]
+        self.kubelet = node.process("kubelet", [*self._enter(), kubelet, *flags])
+        # This rule replaces kube-proxy for the only Service that the pods need.
         await node.run(
             *("iptables", "-t", "nat", "-A", "OUTPUT", "-d", SERVICE_ADDRESS, "-p", "tcp", "--dport", "443"),
             *("-j", "DNAT", "--to-destination", f"{self._plane.address}:{API_PORT}"),
@@ -141,79 +108,90 @@ class KubeNode:
         await self.kubelet.start()
 
     async def inside(self, *command: str | Path) -> str:
-        """What a command prints that is run in the node's mount namespace."""
+        """Run a command in the node's mount namespace, and return its output."""
         return await run(*self._enter(), *command)
 
     async def processes_of(self, word: str) -> list[int]:
-        """The processes in containers of this node whose command line has a word."""
+        """The processes of this node's containers whose command line contains a word."""
         tasks = (await self.node.ctr("tasks", "ls")).splitlines()[1:]
         pids = [int(task.split()[1]) for task in tasks]
         return [pid for pid in pids if word in Path(f"/proc/{pid}/cmdline").read_text()]
 
+    async def files(self) -> str:
+        """The checksums of containerd's configuration and hosts.toml files."""
+        return await self.inside("sh", "-c", "find /etc/containerd /etc/docker -type f -exec sha256sum {} + | sort")
+
     def _enter(self) -> list[str | Path]:
         return ["nsenter", f"--mount=/proc/{self._holder.pid}/ns/mnt", "--"]
 
-    async def _mounted(self) -> bool:
-        return Path(f"/proc/{self._holder.pid}/root{ROOT}/config.toml").exists()
-
-    async def files(self) -> str:
-        """What is where containerd looks for its configuration and hosts.toml files, as installed."""
-        return await self.inside("sh", "-c", "find /etc/containerd /etc/docker -type f -exec sha256sum {} + | sort")
-
-    def _at_home(self, text: str, network: Path, sandbox: str) -> str:
-        """containerd's default configuration, but for its data, its socket and what pods need on such a machine."""
-        directory = self.node.directory
-        text = text.replace("/run/containerd/containerd.sock", str(self.node.socket))
-        for theirs, ours in {
-            "/var/lib/containerd": f"{directory}/root",
-            "/run/containerd": f"{directory}/state",
-            "/opt/containerd": f"{directory}/opt",
-            "/etc/cni/net.d": str(network),
-            "restrict_oom_score_adj = false": "restrict_oom_score_adj = true",
-        }.items():
-            assert theirs in text
-            text = text.replace(theirs, ours)
-        return re.sub("sandbox = '.*'", f"sandbox = '{sandbox}'", text)
-
-    def _configuration(self) -> dict[str, object]:
+    def _configuration(self, dns: str) -> dict[str, object]:
         resolver = self.node.directory / "resolv.conf"
-        resolver.write_text(f"nameserver {self._dns}\n")
+        resolver.write_text(f"nameserver {dns}\n")
         return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "featureGates": feature_gates(),
-            "containerRuntimeEndpoint": f"unix://{self.node.socket}",
             "authentication": {
                 "anonymous": {"enabled": False},
                 "webhook": {"enabled": False},
                 "x509": {"clientCAFile": str(self._plane.authority)},
             },
             "authorization": {"mode": "AlwaysAllow"},
-            "clusterDNS": [self._dns],
+            "clusterDNS": [dns],
             "clusterDomain": "cluster.local",
             "resolvConf": str(resolver),
-            # What a container of tests has: cgroups of the first version, which belong to somebody else.
+            # The test machine may have cgroup v1, swap and no systemd.
             "failCgroupV1": False,
-            "cgroupDriver": "cgroupfs",
-            "cgroupsPerQOS": False,
-            "enforceNodeAllocatable": [],
             "failSwapOn": False,
+            "cgroupDriver": "cgroupfs",
+            "cgroupRoot": self._cgroups.create(),
             "makeIPTablesUtilChains": False,
-            # The defaults for disks. The memory is the whole machine's, and none of the test's business.
+            # The default thresholds for disks. There is none for memory, which all nodes share with the machine.
             "evictionHard": {
                 "nodefs.available": "10%",
                 "nodefs.inodesFree": "5%",
                 "imagefs.available": "15%",
                 "imagefs.inodesFree": "5%",
             },
-            # Events of a test are awaited, so they should come soon.
+            # Tests wait for changes of the node's status.
             "nodeStatusUpdateFrequency": "4s",
+            # The default is in /usr, which the nodes share with the machine.
             "volumePluginDir": str(self.node.directory / "plugins"),
         }
 
 
+class Cgroups:
+    """A root cgroup for each kubelet. With a shared root, each would delete the cgroups of the others' pods."""
+
+    def __init__(self) -> None:
+        mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
+        self._hierarchies = [Path(path) for _, path, kind, *_ in mounts if kind in {"cgroup", "cgroup2"}]
+        self._roots: list[Path] = []
+
+    def create(self) -> str:
+        """Create a cgroup in every hierarchy, and return its path for the kubelet."""
+        name = f"skvaller-tests-{secrets.token_hex(4)}"
+        for hierarchy in self._hierarchies:
+            (hierarchy / name).mkdir(exist_ok=True)
+            self._roots.append(hierarchy / name)
+        return f"/{name}"
+
+    def remove(self) -> None:
+        """Remove the cgroups, except those in which a killed process has not exited yet."""
+        for root in self._roots:
+            for directory, _, _ in os.walk(root, topdown=False):
+                with suppress(OSError):
+                    Path(directory).rmdir()
+
+
+def _replace(text: str, pattern: str, new: str) -> str:
+    text, count = re.subn(pattern, new, text)
+    assert count == 1, f"containerd's default configuration has {pattern} {count} times"
+    return text
+
+
 async def publish_pause(registry: Registry, directory: Path) -> None:
-    """Give the registry the image that holds pods together."""
+    """Push the sandbox image to the registry."""
     container = (await run("buildah", "from", "scratch")).strip()
     try:
         for path, file in _programs(SLEEP):
@@ -226,7 +204,7 @@ async def publish_pause(registry: Registry, directory: Path) -> None:
 
 
 async def publish_runnable(registry: Registry, name: str, layer_bytes: Sequence[int], directory: Path) -> Image:
-    """Give the registry an image of layers of these sizes in which `SLEEP` and `CHECKSUM` can be run."""
+    """Push an image that can run `SLEEP` and `CHECKSUM`, and has more layers of these sizes."""
     files = [
         [(f"layer{number}", random.Random(f"{name} {number}").randbytes(size))]
         for number, size in enumerate(layer_bytes)
@@ -237,7 +215,7 @@ async def publish_runnable(registry: Registry, name: str, layer_bytes: Sequence[
 
 
 def _programs(*programs: Path) -> list[tuple[str, Path]]:
-    """Programs of this machine with the libraries that they need: paths in an image, and files."""
+    """Programs of this machine and their libraries, as pairs of a path in the image and a file."""
     listing = subprocess.run(["ldd", *programs], capture_output=True, text=True, timeout=10, check=True).stdout
     paths = dict.fromkeys([*map(str, programs), *re.findall(r"(/\S+) \(0x", listing)])
     return [(path.lstrip("/"), Path(path).resolve()) for path in paths]
@@ -250,27 +228,23 @@ truncate --size "$2" disk.img
 mkfs.ext4 -q -m 0 -O ^has_journal disk.img
 mkdir disk
 mount -o loop disk.img disk
-for each in root kubelet agent; do mkdir -p "$each" "disk/$each" && mount --bind "disk/$each" "$each"; done
+mkdir -p disk/containerd root cni etc etc.work log opt/cni/bin run
+mount --bind disk/containerd root
 """
 
 _MOUNTS: Final = """\
 set -e
-mkdir "$1/etc" "$1/etc.work"
+cd "$1"
 mount -t overlay -o "lowerdir=/etc,upperdir=$1/etc,workdir=$1/etc.work" overlay /etc
-rm -rf /etc/containerd /etc/docker
-mkdir /etc/containerd /etc/docker
-mount --rbind "$1" "$2"
+rm -rf /etc/cni /etc/containerd /etc/docker
+mkdir -p /etc/cni/net.d /etc/containerd /etc/docker
+mount --bind disk /var/lib
+mount --bind log /var/log
+mount --bind opt /opt
+mount --bind cni /opt/cni/bin
+mount --bind cni /etc/cni/net.d
+mount --bind run /run
 mount --make-rshared /
+touch /run/mounted
 exec sleep infinity
-"""
-
-_MORE_OF_CONTAINERD: Final = """\
-[plugins."io.containerd.grpc.v1.cri".cni]
-  conf_dir = "{network}"
-  bin_dir = "{network}"
-[plugins."io.containerd.cri.v1.runtime".cni]
-  conf_dir = "{network}"
-  bin_dir = "{network}"
-[plugins."io.containerd.cri.v1.images".pinned_images]
-  sandbox = "{sandbox}"
 """

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 import pytest
 
 from mirror.commands.demo.image_builder import build_image
+from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
 from tests.k8s.cluster.nodes import _programs, publish_runnable
-from tests.k8s.cluster.test_nodes import MEGABYTE, START_S_MAX, agent_image, start_cluster  # noqa: F401 - fixtures
 from tests.lab.images import HERE
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from tests.k8s.cluster.test_nodes import Cluster, Start
+    from tests.k8s.cluster.cluster import Cluster, Start
 
 PLUGINS: Final = Path("/usr/lib/cni")
 """From Debian's containernetworking-plugins."""
@@ -31,16 +31,13 @@ pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
 
 @pytest.fixture
-async def cluster(start_cluster: Start, kubernetes_programs: Path) -> AsyncIterator[Cluster]:  # noqa: F811
+async def cluster(start_cluster: Start, kubernetes_programs: Path) -> AsyncIterator[Cluster]:
     """Two nodes with routed pod networks and kube-proxy."""
     cluster = await start_cluster(2, as_installed=False)
     kubeconfig = cluster.plane.make_kubeconfig("kube-proxy", "system:masters")
     subnets = {each.node.address: f"10.244.{number}.0/24" for number, each in enumerate(cluster.nodes)}
     for each in cluster.nodes:
         node = each.node
-        # Each node keeps its pods' namespaces and addresses to itself, and they go with it.
-        for directory in ("/run/netns", "/var/lib/cni"):
-            await each.inside("mount", "--mkdir", "--types", "tmpfs", "none", directory)
         for plugin in ("ptp", "host-local", "loopback"):
             (node.directory / "cni" / plugin).symlink_to(PLUGINS / plugin)
         addresses = {"type": "host-local", "subnet": subnets[node.address], "routes": [{"dst": "0.0.0.0/0"}]}

@@ -1,4 +1,4 @@
-"""Three nodes with kubelets and the chart on them: from the installation to the last trace of it."""
+"""The chart on nodes with kubelets, from the installation to the uninstall."""
 
 from __future__ import annotations
 
@@ -9,260 +9,50 @@ import os
 import re
 import secrets
 import shutil
-import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import pytest
 import yaml
 
 from mirror.p2p.discovery.election import LEASE_DURATION_S
-from mirror.version import installed_version
 from tests.integration.prefetch.progress import staged
-from tests.k8s.cluster.build import coredns
+from tests.k8s.cluster.cluster import (
+    AGENT,
+    MEGABYTE,
+    METRICS_PORT,
+    START_S_MAX,
+    TAINT,
+    UNINSTALL_S_MAX,
+    Cluster,
+    Start,
+    kill_agent,
+    tree,
+)
 from tests.k8s.cluster.nodes import (
     CERTS_D,
     CHECKSUM,
     DISK_BYTES,
     PAUSE,
     SLEEP,
-    VALUES,
-    KubeNode,
-    publish_pause,
     publish_runnable,
 )
-from tests.k8s.image import built_image, export_image
-from tests.k8s.tools import CHART, ROOT, helm, helm_program
+from tests.k8s.tools import ROOT
 from tests.lab import PullError
-from tests.lab.process import CommandError, Process, run
+from tests.lab.process import Process, run
 from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
     from pathlib import Path
 
-    from tests.k8s.cluster.control_plane import ControlPlane
-    from tests.lab import Image, Lab, Registry
+    from tests.lab import Lab
 
-MEGABYTE: Final = 1_000_000
-METRICS_PORT: Final = 29994
-START_S_MAX: Final = 240
-UNINSTALL_S_MAX: Final = 180
 API_SERVER_AWAY_S: Final = 60
 COPIES_MAX: Final = 1.05
-AGENT: Final = f"skvaller:{installed_version()}"
 EVICTION_INTERVAL_S: Final = 10
-TAINT: Final = "skvaller.example/starting"
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds Kubernetes, CoreDNS, helm and the image
-
-
-class Cluster:
-    """Three nodes and a registry with the agent's image."""
-
-    def __init__(
-        self, plane: ControlPlane, registry: Registry, add_nodes: Callable[[int, str], Awaitable[list[KubeNode]]]
-    ) -> None:
-        self.plane = plane
-        self.registry = registry
-        self.nodes: list[KubeNode] = []
-        self._add_nodes = add_nodes
-
-    async def add_nodes(self, count: int, taint: str = "") -> None:
-        """More nodes, which register with this taint; returns when they are ready."""
-        self.nodes += await self._add_nodes(count, taint)
-
-        async def ready() -> bool:
-            listed = (await self.plane.get("nodes"))["items"]
-            conditions = [condition for node in listed for condition in node["status"].get("conditions", [])]
-            return [part["status"] for part in conditions if part["type"] == "Ready"] == ["True"] * len(self.nodes)
-
-        try:
-            await until(ready, START_S_MAX)
-        except TimeoutError:
-            self.plane.check()
-            logs = "\n".join(process.log() for node in self.nodes for process in (node.kubelet, node.node.containerd))
-            raise AssertionError(f"the nodes are not ready:\n{logs}") from None
-        self.plane.check()
-
-    async def helm(self, *arguments: str | Path, timeout_s: float = START_S_MAX) -> None:
-        """Run helm on the release's namespace."""
-        flags = ("--namespace=skvaller", f"--kubeconfig={self.plane.kubeconfig}")
-        await asyncio.to_thread(helm, *arguments, *flags, timeout_s=timeout_s)
-
-    async def install(self, **values: object) -> None:
-        """Install the chart, and wait for nothing. A value that is None is left out."""
-        everything = VALUES | {"image.repository": f"{self.registry.name}/skvaller"} | values
-        everything |= {"registries[0].name": self.registry.name, "registries[0].url": self.registry.url}
-        flags = [f"--set={name}={value}" for name, value in everything.items() if value is not None]
-        await self.helm("install", "skvaller", CHART, "--create-namespace", *flags)
-
-    async def ready(self) -> None:
-        """Wait until the DaemonSet is ready."""
-        status = ("rollout", "status", "daemonset/skvaller", f"--timeout={START_S_MAX}s")
-        await run("kubectl", f"--kubeconfig={self.plane.kubeconfig}", "-n=skvaller", *status, timeout_s=START_S_MAX + 5)
-
-    async def rolled_out(self) -> None:
-        """Wait until the DaemonSet is ready and all agents have met."""
-        await self.ready()
-        await until(self.all_met, START_S_MAX)
-
-    async def all_met(self) -> bool:
-        """Whether each agent sees all others."""
-        return await self.members() == [len(self.nodes) - 1] * len(self.nodes)
-
-    async def members(self) -> list[int]:
-        """How many others each agent sees; -1 for one that does not answer."""
-        numbers = []
-        for node in self.nodes:
-            try:
-                url = f"http://{node.node.address}:{METRICS_PORT}/metrics"
-                page = await run("curl", "--silent", "--max-time", "5", url)
-            except CommandError:
-                page = ""
-            found = re.search(r"^skvaller_gossip_members_normal (\d+)", page, re.MULTILINE)
-            numbers.append(int(found[1]) if found else -1)
-        return numbers
-
-    async def agents(self) -> dict[str, Any]:
-        """The agents' pods by the names of their nodes."""
-        pods = (await self.plane.get("pods"))["items"]
-        placed = [pod for pod in pods if "nodeName" in pod["spec"]]
-        return {pod["spec"]["nodeName"]: pod for pod in placed if pod["metadata"]["name"].startswith("skvaller-")}
-
-    async def deploy(self, image: str, replicas: int) -> None:
-        """Run a Deployment of an image, with a pod on each of as many nodes, and wait until they are there."""
-        labels = {"app": "tests"}
-        apart = [{"labelSelector": {"matchLabels": labels}, "topologyKey": "kubernetes.io/hostname"}]
-        pod = {
-            "hostNetwork": True,
-            "terminationGracePeriodSeconds": 1,
-            "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}},
-            "containers": [{"name": "main", "image": image, "command": [str(SLEEP), "infinity"]}],
-        }
-        template = {"metadata": {"labels": labels}, "spec": pod}
-        spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
-        metadata = {"name": "tests", "namespace": "default"}
-        await self.plane.create({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})
-        await self.deployed(replicas)
-
-    async def deployed(self, replicas: int) -> None:
-        """Wait until the Deployment has so many pods that run."""
-
-        async def ready() -> bool:
-            status = (await self.plane.get("deployment", "tests", "default"))["status"]
-            return bool(status.get("readyReplicas", 0) == replicas)
-
-        await until(ready, START_S_MAX)
-
-    async def follow(self, page: str, heading: str, directory: Path, block: int = 0) -> str:
-        """What the commands print that a page has below a heading, run in a directory as they stand there."""
-        section = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-        environment = {
-            "KUBECONFIG": str(self.plane.kubeconfig),
-            "PATH": f"{helm_program().parent}:{os.environ['PATH']}",
-        }
-        script = f"set -e; cd '{directory}'\n{section.split('```')[2 * block + 1].removeprefix('sh')}"
-        return await run("bash", "-c", script, environment=environment, timeout_s=2 * START_S_MAX)
-
-    async def load(self, image: Image, name: str) -> None:
-        """Load an image as the manual says: through a pipe into the first node's agent."""
-        pod = (await self.agents())[self.nodes[0].name]["metadata"]["name"]
-        load = f"kubectl --kubeconfig={self.plane.kubeconfig} exec -i -n skvaller {pod} -c agent -- skvaller load"
-        await run("bash", "-c", f"tar -C {image.layout} -c . | {load} --name {name}", timeout_s=START_S_MAX)
-
-    async def command(self, node: KubeNode, *arguments: str) -> str:
-        """What one of the product's commands prints in a node's agent."""
-        pod = (await self.agents())[node.name]["metadata"]["name"]
-        return await self.plane.kubectl("--namespace=skvaller", "exec", pod, "-c=agent", "--", "skvaller", *arguments)
-
-    def certs(self) -> dict[str, dict[str, tuple[bytes, int, int, int]]]:
-        """For each node, what is in its certs.d: bytes, mode and owner of each path."""
-        return {node.name: _tree(node.node.certs_d) for node in self.nodes}
-
-    async def uninstall(self) -> None:
-        """Uninstall the chart and wait until its pods are gone."""
-        await self.helm("uninstall", "skvaller", timeout_s=UNINSTALL_S_MAX)
-
-        async def gone() -> bool:
-            return not await self.agents()
-
-        await until(gone, UNINSTALL_S_MAX)
-
-
-def _tree(root: Path) -> dict[str, tuple[bytes, int, int, int]]:
-    found = {}
-    for path in sorted(root.rglob("*")):
-        status = path.stat()
-        content = path.read_bytes() if path.is_file() else b""
-        found[str(path.relative_to(root))] = (content, status.st_mode, status.st_uid, status.st_gid)
-    return found
-
-
-@pytest.fixture(scope="module")
-def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """An image layout that has the agent's image as `agent`."""
-    layout = tmp_path_factory.mktemp("agent")
-    with built_image() as image:
-        assert image.entrypoint == ["skvaller"]
-        export_image(layout)
-        yield layout
-
-
-Start = Callable[..., Awaitable[Cluster]]
-
-
-@pytest.fixture
-async def start_cluster(
-    lab: Lab, agent_image: Path, control_plane: ControlPlane, kubernetes_programs: Path, tmp_path: Path
-) -> Start:
-    """What makes nodes that are ready, with nothing installed."""
-    kubelet = kubernetes_programs / "kubelet"
-
-    async def start(count: int, *, as_installed: bool) -> Cluster:
-        registry = await lab.add_registry()
-        await publish_pause(registry, tmp_path / "pause")
-        await registry.push(agent_image, "agent", AGENT)
-        await control_plane.start_controllers()
-
-        async def add_nodes(more: int, taint: str) -> list[KubeNode]:
-            nodes = [
-                KubeNode(node, control_plane, kubelet, registry, lab.gateway, as_installed=as_installed, taint=taint)
-                for node in await lab.add_nodes(more)
-            ]
-            for node in nodes:
-                other = node.node.certs_d / "other.example"
-                other.mkdir()
-                (other / "hosts.toml").write_text('server = "https://other.example"\n[host."https://cache.example"]\n')
-                os.chown(other / "hosts.toml", 1234, 1234)
-                await node.start()
-            return nodes
-
-        cluster = Cluster(control_plane, registry, add_nodes)
-        await cluster.add_nodes(count)
-        return cluster
-
-    return start
-
-
-@pytest.fixture
-async def cluster(start_cluster: Start) -> Cluster:
-    """Three nodes whose containerd finds the registry by itself; one of its registries belongs to somebody else."""
-    return await start_cluster(3, as_installed=False)
-
-
-@pytest.fixture
-async def dns(control_plane: ControlPlane) -> AsyncIterator[Process]:
-    """CoreDNS at the lab's address, to be started; it answers from the API server, as in most clusters."""
-    configuration = control_plane.directory / "Corefile"
-    kubeconfig = control_plane.make_kubeconfig("coredns", "system:masters")
-    zone = f"kubernetes cluster.local {{\n    kubeconfig {kubeconfig}\n  }}"
-    configuration.write_text(f".:53 {{\n  bind {control_plane.address}\n  errors\n  {zone}\n}}\n")
-    process = Process("coredns", [coredns(), "-conf", configuration], control_plane.directory / "coredns.log")
-    yield process
-    await process.stop()
 
 
 async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nodes_are_left_as_they_were(
@@ -288,9 +78,10 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     assert app.size() <= sent <= COPIES_MAX * app.size()
 
     agent = ("--namespace=skvaller", "exec", "daemonset/skvaller", "--container=agent", "--")
-    doctor = f"skvaller doctor --certs-dir {CERTS_D} || test $? = 1"  # a busy machine may have warnings
+    doctor = "skvaller doctor || test $? = 1"  # a busy machine may have warnings
     findings = await cluster.plane.kubectl(*agent, "sh", "-c", doctor)
     assert "A test pull went through the mirror" in findings
+    assert "unknown" not in [line.split()[0] for line in findings.splitlines()], findings
 
     # The third one starts it without the registry.
     await cluster.registry.stop()
@@ -336,7 +127,7 @@ async def test_the_chart_leads_a_containerd_as_it_is_installed(start_cluster: St
     seeds = {"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"}
     # An address may come from a field of the pod.
     field = {"extraEnv[0].name": "OWN", "extraEnv[0].valueFrom.fieldRef.fieldPath": "status.hostIP"}
-    await cluster.install(**{"hosts.certsDir": None, "address": "$(OWN)"}, **seeds, **field)
+    await cluster.install(address="$(OWN)", **seeds, **field)
     await cluster.rolled_out()
     app = await publish_runnable(cluster.registry, "lib/app:1", [20 * MEGABYTE], tmp_path / "app")
     cluster.registry.forget()
@@ -354,7 +145,8 @@ async def test_a_node_whose_certs_d_cannot_be_written_says_so_and_pulls_as_ever(
     app = await publish_runnable(cluster.registry, "lib/app:1", [MEGABYTE], tmp_path / "app")
     odd = cluster.nodes[2]
     await odd.inside("mount", "--bind", "--options=ro", CERTS_D, CERTS_D)
-    await cluster.install(**{"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"})
+    seed = f"{cluster.nodes[0].node.address}:29993"
+    await cluster.install(**{"seeding.service": False, "seeds[0]": seed, "hosts.certsDir": CERTS_D})
 
     async def said() -> bool:
         agents = await cluster.agents()
@@ -363,7 +155,7 @@ async def test_a_node_whose_certs_d_cannot_be_written_says_so_and_pulls_as_ever(
 
     await until(said, START_S_MAX)
     await cluster.deploy(app.name, replicas=3)
-    assert _tree(odd.node.certs_d) == before[odd.name]
+    assert tree(odd.node.certs_d) == before[odd.name]
     assert (await cluster.agents())[odd.name]["status"]["phase"] == "Pending"
 
     await odd.inside("umount", CERTS_D)
@@ -428,7 +220,7 @@ async def test_agents_that_met_through_a_lease_survive_their_seed_and_the_api_se
     await kill_agent(crashed)
     uninstalling = asyncio.create_task(cluster.uninstall())
     await asyncio.sleep(5)
-    assert _tree(crashed.node.certs_d) != before[crashed.name]
+    assert tree(crashed.node.certs_d) != before[crashed.name]
     await crashed.kubelet.start()
     await uninstalling
 
@@ -694,9 +486,3 @@ async def test_a_pushed_image_that_a_new_node_runs_survives_the_loss_of_the_old_
     await until(cluster.all_met, START_S_MAX)
     await plane.kubectl("scale", "--replicas=2", "deployment/tests")
     await cluster.deployed(2)
-
-
-async def kill_agent(node: KubeNode) -> None:
-    """End all processes of the pod's containers, as a crash does."""
-    for pid in await node.processes_of("skvaller"):
-        os.kill(pid, signal.SIGKILL)
