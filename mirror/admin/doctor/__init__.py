@@ -1,10 +1,9 @@
-"""`skvaller doctor`: whether pulls on this node really go through the mirror, and if not, why and what to do.
+"""`skvaller doctor`: checks whether pulls on this node go through the mirror, and says what to do if they do not.
 
-`facts` says what is looked at, `gather` looks at it, and `checks` turn facts into findings without any I/O: each check
-is a function of its own, and knows one way in which things go wrong. `containerd_config` reads a containerd's
-configuration as that containerd does.
+`gather` inspects the node and fills in the `facts`. The `checks` turn those facts into findings without any I/O, one
+function for each kind of fault.
 
-The proof of the whole is a pull of an image that cannot exist: if the runtime asked the agent for it, pulls go through
+The decisive check is a test pull of an image that cannot exist. If the runtime asks the agent for it, pulls go through
 the mirror, whatever the files say.
 """
 

@@ -1,6 +1,6 @@
-"""The checks, each from facts to findings, and all of them in the order in which a person would look.
+"""The doctor's checks of the agent and the runtime, and the order in which all checks are reported.
 
-Here is what concerns the agent and the runtime; the cluster is in `mirror.admin.doctor.cluster_checks`.
+Each check turns facts into findings. Those of the cluster are in `mirror.admin.doctor.cluster_checks`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ FALLS_BACK: Final = "The runtime pulls directly from the registry."
 
 
 def diagnose(facts: NodeFacts) -> list[Finding]:
-    """All findings."""
+    """Run all checks that apply to this node."""
     node_checks = DOCKER_HOST_CHECKS if is_docker_host(facts) else NODE_CHECKS
     if facts.agent is not None and facts.agent.get("job_registries"):
         node_checks = (check_agent,)  # a job agent has no runtime
@@ -43,7 +43,7 @@ def diagnose(facts: NodeFacts) -> list[Finding]:
 
 
 def check_agent(facts: NodeFacts) -> Iterator[Finding]:
-    """Is there an agent, and does it answer where it is expected?"""
+    """Check that an agent answers at the expected URL."""
     if facts.agent is not None:
         name, version = facts.agent["name"], facts.agent["version"]
         yield Finding("agent", Level.OK, f"The agent {name} {version} answers at {facts.agent_url}.".replace("  ", " "))
@@ -76,7 +76,7 @@ def check_agent(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_settings(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Is everything in the settings file in effect?"""
+    """Check that everything in the settings file is in effect."""
     state = agent.get("settings", {})  # agents of earlier releases do not report it
     if refused := state.get("refused"):
         yield _refused_settings(refused, "The agent keeps its previous settings, and will not start after a restart.")
@@ -96,7 +96,7 @@ def _refused_settings(reason: str, why: str) -> Finding:
 
 
 def check_switches(mirroring: Mapping[str, bool]) -> Iterator[Finding]:
-    """Is anything mirrored?"""
+    """Report an active kill switch."""
     for where, name, flag in (("here", "this agent", ""), ("everywhere", "all agents", " --everywhere")):
         if not mirroring[where]:
             yield Finding(
@@ -109,7 +109,7 @@ def check_switches(mirroring: Mapping[str, bool]) -> Iterator[Finding]:
 
 
 def check_runtime(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the runtime answer us, and does it answer the agent?"""
+    """Check that containerd answers this command and the agent."""
     runtime = facts.runtime
     if runtime.error:
         yield Finding(
@@ -134,7 +134,7 @@ def check_runtime(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_store(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Does containerd answer the agent?"""
+    """Check that the agent reaches containerd and sees its content."""
     if agent["store"] == "containerd" and not agent["store_answers"]:
         yield Finding(
             "runtime",
@@ -168,7 +168,7 @@ def check_cpu(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Are the images here that every node is to have?"""
+    """Report configured images that cannot be prefetched."""
     if missing := agent.get("not_prefetched"):  # agents of earlier releases know of none
         first = missing[0]
         more = f", and {len(missing) - 1} more" if len(missing) > 1 else ""
@@ -183,7 +183,7 @@ def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_second_store(facts: NodeFacts) -> Iterator[Finding]:
-    """Is each image on this disk once?"""
+    """Warn if images are stored both in containerd and in the agent's own store."""
     agent = facts.agent
     if agent is not None and agent["store"] == "oci-layout" and facts.runtime.serves_pods:
         directory = agent.get("layout_dir", "its layout_dir")
@@ -205,7 +205,7 @@ def check_second_store(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the runtime read the hosts.toml files that we write?"""
+    """Check that containerd reads the hosts.toml files that `skvaller configure` writes."""
     config = facts.config
     if config is None and facts.probe.asked:
         yield Finding("config_path", Level.OK, "containerd reads hosts.toml files, as the test pull shows.")
@@ -263,7 +263,7 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_credentials(facts: NodeFacts) -> Iterator[Finding]:
-    """Has the runtime credentials that it gives to nobody but the registry?"""
+    """Warn about credentials in containerd's configuration, which it never sends to a mirror."""
     if facts.config is None or not facts.config.credentials_for:
         return
     yield Finding(
@@ -276,7 +276,7 @@ def check_credentials(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_layers(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the runtime keep the layers that others want of us?"""
+    """Check that this node keeps its layers, so that it can serve them."""
     if findings := list(check_kept_layers(facts.agent or {})):
         yield from findings
         return
@@ -296,7 +296,7 @@ def check_layers(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_ranges(facts: NodeFacts) -> Iterator[Finding]:
-    """Does containerd download layers in parallel ranges, which the agent does for it?"""
+    """Point out that containerd need not download in parallel ranges, because the agent does."""
     if facts.config is not None and facts.config.parallel_ranges:
         yield Finding(
             "ranges",
@@ -308,7 +308,7 @@ def check_ranges(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_hosts(facts: NodeFacts) -> Iterator[Finding]:
-    """Do the hosts.toml files lead to the agent, and to it first?"""
+    """Check that the hosts.toml files list the agent, and list it first."""
     if facts.hosts is None and facts.probe.asked:
         yield Finding("hosts", Level.UNKNOWN, f"{facts.certs_dir} cannot be seen from here, but the test pull worked.")
         return
@@ -398,7 +398,7 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
 
 
 def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
-    """Does podman still go by what we wrote, and does that still say what the operator's files do?"""
+    """Check that podman's drop-in takes effect, and still matches the operator's files."""
     review = facts.podman_review
     if review is None:
         return
@@ -430,7 +430,7 @@ def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_podman(facts: NodeFacts) -> Iterator[Finding]:
-    """Is podman led to where the agent stands for the registry?"""
+    """Check that podman uses the port or path at which the agent serves each registry."""
     if facts.agent is None or not facts.podman:
         return
     ports = facts.agent["registry_ports"]
@@ -458,7 +458,7 @@ def check_podman(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_probe(facts: NodeFacts) -> Iterator[Finding]:
-    """The proof: was the agent asked?"""
+    """Report whether the test pull reached the agent."""
     probe = facts.probe
     if probe.asked is None:
         yield Finding("probe", Level.UNKNOWN, f"The test pull was skipped: {probe.error}")
@@ -476,7 +476,7 @@ def check_probe(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_private(facts: NodeFacts) -> Iterator[Finding]:
-    """Who gets images: what counts for each registry, and what an operator's own credentials open."""
+    """Report which registries are protected, and which private images are open to all clients."""
     rules = (facts.agent or {}).get("registries", ())
     for rule in rules:
         if rule["protected_by_others"]:

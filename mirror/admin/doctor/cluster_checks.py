@@ -1,4 +1,4 @@
-"""The checks of what is between this node and the others: secrets, ports, zones, clocks."""
+"""The doctor's checks of the cluster: members, secrets, ports, links, registries, zones and clocks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mirror.admin.doctor.facts import NodeFacts, Reach
 
 CLOCK_OFFSET_S_MAX: Final = 5.0
-"""Which of two nodes saw a tag last is judged by their clocks, in seconds."""
+"""The largest clock difference that is not reported. Clocks decide which node resolved a tag last."""
 NAMED_MAX: Final = 5
 _OUTAGE_REMEDIES: Final = {
     "down": "Check the registry's status, and this node's name servers, proxy and firewall.",
@@ -24,7 +24,7 @@ _OUTAGE_REMEDIES: Final = {
 
 
 def check_members(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the agent know any other?"""
+    """Check that the agent knows other nodes, and explain why if it does not."""
     agent = facts.agent
     if agent is None:
         return
@@ -90,7 +90,7 @@ def _check_loopback(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_secret(facts: NodeFacts) -> Iterator[Finding]:
-    """Does anybody knock who has another secret?"""
+    """Report signs of a different secret or cluster name, and of a duplicate node name."""
     agent = facts.agent
     if agent is None:
         return
@@ -102,11 +102,11 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
             "This node cannot authenticate to them, so it gets no images from them.",
             "Compare the secret_file (sha256sum) on both nodes. During a rotation, all must list the new one first.",
         )
-    if strangers := agent["refused_connections"] + agent["refused_peers"]:
+    if refused := agent["refused_connections"] + agent["refused_peers"]:
         yield Finding(
             "secret",
             Level.WARNING,
-            f"The agent refused {strangers} connections or requests without the cluster's secret since it started.",
+            f"The agent refused {refused} connections or requests without the cluster's secret since it started.",
             "They came from an agent with a different secret, or from a port scanner.",
             "Compare the secret_file (sha256sum) on all nodes. skvaller_refused_requests_total and "
             "skvaller_gossip_refused_connections_total show whether it still happens.",
@@ -119,7 +119,7 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
             "They are not members of this cluster.",
             "Use the same `cluster` setting on all nodes, or a separate secret for each cluster.",
         )
-    if agent["conflicts"] or agent["dropped_messages"].get("own_name"):  # the one that ends, and the one that stays
+    if agent["conflicts"] or agent["dropped_messages"].get("own_name"):  # the agent that exits, and the one that stays
         yield Finding(
             "cluster",
             Level.PROBLEM,
@@ -130,7 +130,7 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_encryption(facts: NodeFacts) -> Iterator[Finding]:
-    """Does a node with TLS download from members without it?"""
+    """Warn if this node has TLS and some members do not."""
     if names := (facts.agent or {}).get("unencrypted_members"):
         more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
         yield Finding(
@@ -143,7 +143,7 @@ def check_encryption(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_registries(facts: NodeFacts) -> Iterator[Finding]:
-    """Do all members mean the same registries by their names?"""
+    """Warn if a registry's name means another registry on some member."""
     if not facts.unknown_images:
         return
     image = facts.unknown_images[0]
@@ -158,7 +158,7 @@ def check_registries(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_ports(facts: NodeFacts) -> Iterator[Finding]:
-    """Can this node reach the ports of others?"""
+    """Check that this node can reach the ports of other nodes."""
     closed = [reach for reach in facts.reach if reach.error]
     if not facts.reach:
         return
@@ -178,23 +178,23 @@ def check_ports(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_ports_here(facts: NodeFacts) -> Iterator[Finding]:
-    """Can others reach this node's ports?"""
+    """Warn if other nodes cannot reach this node's ports."""
     closed = [reach for reach in facts.reached_by if reach.error]
     if not closed:
         return
     ports = sorted({reach.port for reach in closed})
-    told = [f"port {port} from {_named([each.name for each in closed if each.port == port])}" for port in ports]
+    listed = [f"port {port} from {_named([each.name for each in closed if each.port == port])}" for port in ports]
     yield Finding(
         "ports",
         Level.WARNING,
-        f"Other nodes cannot reach this one: {', '.join(told)}.",
+        f"Other nodes cannot reach this one: {', '.join(listed)}.",
         "They need this node's peer port to download images, and its gossip ports to learn which images it has.",
         f"Let other nodes connect to {_ports(ports)} of this one: in its firewall, security group or network policy.",
     )
 
 
 def check_packets(facts: NodeFacts) -> Iterator[Finding]:
-    """Do large packets arrive?"""
+    """Warn if large packets are lost between nodes, which points to a wrong MTU."""
     remedy = (
         "Set the MTU of all nodes to that of the network between them (below 1500 through a tunnel), and allow ICMP "
         "`fragmentation needed` messages."
@@ -218,7 +218,7 @@ def check_packets(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_rates(facts: NodeFacts) -> Iterator[Finding]:
-    """Does more than a trickle come?"""
+    """Warn about links between nodes that carry almost nothing."""
     remedy = (
         "Check the links of both nodes (`ip -s link`, `ethtool`: errors, speed, duplex) and any traffic limits "
         "between them (`tc qdisc`, bandwidth annotations of pods)."
@@ -242,7 +242,7 @@ def check_rates(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_outages(facts: NodeFacts) -> Iterator[Finding]:
-    """Is a registry down or rate limited? Pods may not notice, so the operator has to be told."""
+    """Report registries that are down or rate limited. Pods may not notice, so the operator must be told."""
     for name, status in _outages(facts).items():
         state = status["state"].replace("_", " ")
         yield Finding(
@@ -256,7 +256,7 @@ def check_outages(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the agent reach every registry that the runtime reaches?"""
+    """Warn about registries that the runtime can reach and the agent cannot."""
     for name, why in (facts.agent or {}).get("cut_off_registries", {}).items():
         yield Finding(
             "registries",
@@ -281,7 +281,7 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
-    """Do the registries answer this node, and give enough?"""
+    """Warn about registries that did not answer this node, or were very slow."""
     agent = facts.agent or {}
     reported = {*agent.get("cut_off_registries", ()), *_outages(facts)}
     for name, why in agent.get("silent_registries", {}).items():
@@ -306,7 +306,7 @@ def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_zone(facts: NodeFacts) -> Iterator[Finding]:
-    """Does the agent know what is near?"""
+    """Warn if this node has no zone although others do."""
     agent = facts.agent
     if agent is None or agent["zone"]:
         return
@@ -324,15 +324,15 @@ def check_zone(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_clock(facts: NodeFacts) -> Iterator[Finding]:
-    """Is this clock like the others'?"""
+    """Warn if other nodes' clocks differ from this one's."""
     wrong = {name: offset for name, offset in facts.clock_offsets_s.items() if abs(offset) > CLOCK_OFFSET_S_MAX}
     if not wrong:
         return
-    told = ", ".join(f"{name} by {offset:+.0f} s" for name, offset in sorted(wrong.items())[:NAMED_MAX])
+    listed = ", ".join(f"{name} by {offset:+.0f} s" for name, offset in sorted(wrong.items())[:NAMED_MAX])
     yield Finding(
         "clock",
         Level.WARNING,
-        f"Clocks differ from this one's: {told}.",
+        f"Clocks differ from this one's: {listed}.",
         "Clocks decide which digest of a tag is the newest, and whether certificates are valid.",
         "Synchronize the clocks of all nodes (chrony, systemd-timesyncd).",
     )

@@ -41,9 +41,9 @@ INSTALL_AGAIN: Final = "Run `skvaller install --reload-docker`."
 
 @dataclass(frozen=True, slots=True)
 class DockerFacts:
-    """`asked` tells whether the test pull reached the agent; it is None if none was tried, and `error` says why.
+    """The facts about Docker. `asked` says whether the test pull reached the agent; if it is None, `error` says why.
 
-    `outdated` has the hosts.toml files that `skvaller configure --runtime docker` would change, or cannot.
+    `outdated` has the hosts.toml files that `skvaller configure --runtime docker` would change, or fails to handle.
     """
 
     machine: Machine | None
@@ -65,7 +65,7 @@ def is_docker_host(node: NodeFacts) -> bool:
 
 
 async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | None:
-    """Look at Docker and have it pull; None if this machine has none."""
+    """Inspect Docker and run a test pull; None if this machine has no Docker."""
     try:
         machine = await asyncio.to_thread(inspect_machine)
     except (FileTextError, OSError) as error:
@@ -107,7 +107,7 @@ def _is_pushed(change: Change, agent_url: str) -> bool:
 
 
 async def _probe(agent_url: str, image: str) -> bool:
-    """Whether the agent is asked for an image that Docker pulls now."""
+    """Pull an image with Docker, and return whether the request reached the agent."""
     pull = asyncio.create_task(Docker().pull(image))
     deadline = time.monotonic() + PROBE_S_MAX
     try:
@@ -165,7 +165,7 @@ def check_docker(node: NodeFacts) -> Iterator[Finding]:
 
 
 def _check_registries(facts: DockerFacts, machine: Machine, engine: Engine) -> Iterator[Finding]:
-    """Which registries does Docker pull through the mirror?"""
+    """Report registries that Docker does not pull through the mirror."""
     if not engine.reads_hosts_toml:
         yield Finding(
             "docker",
@@ -198,7 +198,7 @@ def _check_registries(facts: DockerFacts, machine: Machine, engine: Engine) -> I
 
 
 def _check_sharing(machine: Machine, engine: Engine, agent: Agent) -> Iterator[Finding]:
-    """Do other nodes get the images that Docker pulls?"""
+    """Check that other nodes can get the images that Docker pulls."""
     if agent["store"] != CONTAINERD:
         if engine.containerd_store:
             yield Finding(

@@ -1,4 +1,4 @@
-"""What the doctor looks at, as it was found. What could not be looked at is None, or an error in words."""
+"""The facts that the doctor collects about a node. A fact that is not available is None, or an error message."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ PROBE_REGISTRY: Final = "skvaller-doctor.invalid"
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """Who answers at the runtime's socket: its version (empty: unknown), and whether it has a CRI plugin for pods.
+    """The runtime at a socket. `version` is empty if it is unknown, and `serves_pods` means that it has a CRI plugin.
 
-    `has_igzip` says whether it finds that program; None when its process cannot be inspected, as from a pod.
-    `snapshotter` is the one that it reports for pods; empty if it does not.
+    `has_igzip` says whether it finds that program; None if its process cannot be inspected, as from a pod.
+    `snapshotter` is the one that it reports for pods, if any.
     """
 
     socket: Path
@@ -36,7 +36,7 @@ class Runtime:
 
 @dataclass(frozen=True, slots=True)
 class HostsFile:
-    """A hosts.toml: the URLs of its hosts in their order, each with its capabilities; or why it cannot be read."""
+    """A hosts.toml: the URLs of its hosts in order, each with its capabilities, or the error from reading it."""
 
     directory: str
     path: Path
@@ -47,7 +47,7 @@ class HostsFile:
 
 @dataclass(frozen=True, slots=True)
 class PodmanMirror:
-    """A mirror in our drop-in for podman: at `location`, for images with `prefix`, which are at `place` without it."""
+    """A mirror in podman's drop-in. Images with `prefix` are pulled from `location`, or else from `place`."""
 
     prefix: str
     place: str
@@ -56,7 +56,7 @@ class PodmanMirror:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The pull of an image that cannot exist: whether the agent was asked for it; None: it could not be tried."""
+    """The result of the test pull: whether it reached the agent, or None if it could not be tried."""
 
     asked: bool | None
     error: str = ""
@@ -64,7 +64,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """A port of another node that was connected to; `error` is "" when that worked."""
+    """The result of connecting to a node's port. `error` is empty if that worked."""
 
     name: str
     address: str
@@ -75,24 +75,28 @@ class Reach:
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """All of it.
+    """Everything that the checks need.
 
-    `settings_error` says why the settings file is refused, on a node whose agent is not running.
-
-    `certs_dir` is containerd's `config_path`, a list perhaps, and `combined_dir` whether the directory is there that
-    its transfer service takes a list for. `agent` is what its local API says of itself
-    (`mirror.admin.api.routes.answer_node`); `foreign` is True when something else answers there. `hosts` is None when
-    the directory of hosts.toml files is not there. `clock_offsets_s` has, by name, by how much other nodes' clocks are
-    ahead of this one's. `podman` is empty where podman is not led here, and `podman_review` None where it was not led
-    anywhere by us.
-
-    `reached_by` has this node's ports as other nodes see them, each with the other's name. `packet_bytes` has the size
-    of the largest packets that arrive from a node, where larger ones are lost; `loses_large_from_here` names the nodes
-    at which this one's are lost. `slow` names those that give next to nothing, and `slow_from_here` those to which this
-    one gives no more. `unknown_images` are those that a member got from a registry which is another one here
-    (`mirror.admin.api.same_registries`). `old_layout` is a directory with images that the agent does not use.
-
-    `pushed` is the local API's list of pushed images, and `full_directories` is as in `mirror.admin.api.disks`.
+    | field | meaning |
+    |---|---|
+    | `agent` | the agent's description of itself (`mirror.admin.api.routes.answer_node`) |
+    | `foreign` | another program answers at the agent's URL |
+    | `settings_error` | why the settings file is refused, if no agent is running |
+    | `certs_dir` | containerd's `config_path`, which may be a list |
+    | `config_path_advice` | how to set `config_path` in this node's files, if it is not set |
+    | `combined_dir` | whether the path exists that the transfer service reads for such a list |
+    | `hosts` | None if the directory of hosts.toml files does not exist |
+    | `podman`, `podman_review` | podman's mirrors on this machine; the review is None without our drop-in |
+    | `reach`, `reached_by` | other nodes' ports as seen from here, and this node's as seen from each of them |
+    | `packet_bytes` | for each node whose large packets are lost, the largest size that arrives |
+    | `loses_large_from_here` | the nodes at which this node's large packets do not arrive |
+    | `slow`, `slow_from_here` | the nodes that send almost nothing to this node, and that get almost nothing from it |
+    | `clock_offsets_s` | how far each other node's clock is ahead |
+    | `unknown_images` | images from another registry of the same name (`mirror.admin.api.same_registries`) |
+    | `old_layout` | a directory with images that the agent does not use |
+    | `pushed` | the local API's list of pushed images |
+    | `full_directories` | as in `mirror.admin.api.disks` |
+    | `unprotected` | one private repository for each registry whose images are shared without protection |
     """
 
     agent_url: str

@@ -1,4 +1,4 @@
-"""What a check says: how bad, what is the case, why it matters and what to do about it."""
+"""The result of a check: how serious it is, what was found, why it matters and what to do."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from enum import IntEnum
 
 
 class Level(IntEnum):
-    """How bad a finding is; the worst one is the exit code of the command, unless it is `UNKNOWN` or `HINT`."""
+    """How serious a finding is. The highest level is the command's exit code; `UNKNOWN` and `HINT` count as 0."""
 
     OK = 0
-    """All is well here."""
+    """The check passed."""
     WARNING = 1
-    """Pulls go through the mirror, but it could do more than it does."""
+    """Pulls go through the mirror, but something limits its benefit or needs attention."""
     PROBLEM = 2
-    """Pulls do not go through the mirror, or the agent is of no use to others."""
+    """Pulls do not go through the mirror, or this node shares nothing."""
     UNKNOWN = -1
-    """It could not be looked at from here."""
+    """The check could not be made from here."""
     HINT = -2
     """Nothing is wrong, but pulls could be faster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One sentence each: `what` is the case, `why` it matters, and the `remedy`. `check` names what was looked at."""
+    """The result of the check named `check`: `what` was found, `why` it matters, and the `remedy`."""
 
     check: str
     level: Level

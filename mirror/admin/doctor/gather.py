@@ -1,6 +1,6 @@
-"""Looks at a node: the agent's local API, the runtime's socket, files, and the ports of other nodes.
+"""Collects the doctor's facts from the agent's local API, the runtime's socket, files, and other nodes' ports.
 
-What cannot be looked at becomes a fact like any other, and every wait has a limit.
+A failure becomes a fact too, and every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ if TYPE_CHECKING:
 
 CONNECT_S_MAX: Final = 2.0
 MEMBERS_TRIED_MAX: Final = 16
-"""Of more, this many are taken at random."""
+"""In a larger cluster, this many members are chosen at random."""
 DIRECTORIES_MAX: Final = 10_000
 HEAD_BYTES_MAX: Final = 4096
 
 PROBE_S_MAX: Final = 10.0
 PROBE_S_STEP: Final = 0.2
-"""How long to wait for the runtime to ask its mirrors, and how often to look whether it did."""
+"""How long to wait for the test pull to reach the agent, and how often to check."""
 RELOAD_S: Final = POLL_S + 1.0
 """An agent has read a changed settings file after this time."""
 DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
@@ -59,10 +59,10 @@ DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """Where to look.
+    """The sockets and files to inspect.
 
-    Without a `certs_dir` it is what containerd's configuration says. Without a `socket`, it is the one that the agent
-    uses, else containerd's usual one. `settings` is the agent's settings file, which is checked if no agent answers.
+    `certs_dir` defaults to containerd's `config_path`. `socket` defaults to the one that the agent uses, or else to
+    containerd's default. `settings` is the agent's settings file, which is checked if no agent answers.
     """
 
     agent_url: str
@@ -76,7 +76,7 @@ class Places:
 
 
 async def gather(places: Places) -> NodeFacts:
-    """All facts."""
+    """Collect all facts about this node."""
     from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (agents load this module, but not gRPC)
 
     agent, error, foreign = await _ask_agent(places.agent_url)
@@ -119,12 +119,12 @@ async def gather(places: Places) -> NodeFacts:
         pushed=pushed,
         unprotected=private.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
-        **(seen or await _look_around(agent or {})),
+        **(seen or await _probe_members(agent or {})),
     )
 
 
 async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
-    """What the agent says, or the error and whether it came from something else that listens there."""
+    """The agent's description of itself. Otherwise the error, and whether another program answered."""
     try:
         return await asyncio.to_thread(ask_agent, url, "node"), "", False
     except NoAgentError as error:
@@ -153,7 +153,7 @@ def _settings_error(file: Path | None) -> str:
 
 
 async def _ask_more(url: str, agent: Agent | None, question: str) -> Mapping[str, Any]:
-    """An answer of the local API; empty if no agent runs, or if it is too old to know the question."""
+    """A response of the local API; empty if no agent runs, or if it is too old to have that route."""
     try:
         return {} if agent is None else await asyncio.to_thread(ask_agent, url, question)
     except AgentError:
@@ -161,7 +161,7 @@ async def _ask_more(url: str, agent: Agent | None, question: str) -> Mapping[str
 
 
 async def _ask_runtime(socket: Path, agent_url: str | None, hosts: Sequence[HostsFile] | None) -> tuple[Runtime, Probe]:
-    """Who the runtime is, and whether it asks the agent when it pulls."""
+    """Get the runtime's version, and run the test pull."""
     from mirror.stores.containerd.runtime import NoCriError, open_runtime, version_number  # noqa: PLC0415
 
     found = Runtime(socket)
@@ -195,9 +195,9 @@ async def _ask_snapshotter(socket: Path) -> str:
 async def _probe(
     agent_url: str | None, hosts: Sequence[HostsFile] | None, name: str, pull: asyncio.Task[bool]
 ) -> Probe:
-    """Whether the agent is asked for an image that the runtime pulls now. Raises `NoCriError`.
+    """Wait until the running test pull reaches the agent, ends or times out. Raises `NoCriError`.
 
-    The runtime asks its mirrors first, so there is no need to wait until it has found out that nobody has the image.
+    The runtime asks its mirrors first, so there is no need to wait for the pull to fail.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)
@@ -245,7 +245,7 @@ def _advise(file: Path, version: tuple[int, ...], config_path: Path) -> str:
 
 
 def _read_hosts(certs_dir: Path) -> tuple[HostsFile, ...] | None:
-    """The hosts.toml file that counts for each registry; None when there are no directories to look into."""
+    """The hosts.toml file that applies to each registry; None if the directories are missing or unreadable."""
     roots = [root for root in split(certs_dir) if root.exists()]
     try:
         found = sorted(in_force(roots).items())
@@ -283,7 +283,7 @@ def _read_podman(path: Path) -> tuple[PodmanMirror, ...]:
 
 
 async def _ask_reach(url: str) -> dict[str, Any]:
-    """What the agent and the other nodes see of each other, as facts; nothing when it is too old to be asked."""
+    """The connectivity between the agent and other nodes, as fields of `NodeFacts`; empty for an older agent."""
     try:
         seen = await asyncio.to_thread(ask_agent, url, "reach")
         return {
@@ -300,8 +300,8 @@ async def _ask_reach(url: str) -> dict[str, Any]:
         return {}
 
 
-async def _look_around(agent: Agent) -> dict[str, Any]:
-    """The same for an agent that cannot look: the other nodes' ports. They count a stranger then."""
+async def _probe_members(agent: Agent) -> dict[str, Any]:
+    """Probe other nodes' ports from here, for an agent that cannot. Those nodes count this as a refused connection."""
     members: list[Agent] = list(agent.get("members", ()))
     members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
     reach = [_reach(each["name"], each["address"], each[f"{use}_port"], use) for each in members for use in _PORTS]
@@ -337,7 +337,7 @@ async def _reach(name: str, address: str, port: int, use: str) -> Reach:
 
 
 async def _clock_offset_s(address: str, port: int) -> float | None:
-    """By how much the clock of an HTTP server is ahead, to the second; None when it does not say."""
+    """How far an HTTP server's clock is ahead, to the second; None if it sends no date."""
     import aiohttp  # noqa: PLC0415 (agents load this module, but not aiohttp)
 
     timeout = aiohttp.ClientTimeout(total=CONNECT_S_MAX)

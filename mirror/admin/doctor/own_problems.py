@@ -1,6 +1,6 @@
-"""What an agent finds wrong with itself: the doctor's checks of what it has in memory, without asking anybody.
+"""Lets an agent check itself, for the live page and `skvaller status`: the doctor's checks that need no I/O.
 
-`skvaller doctor` looks at more: files, other nodes' ports, a pull.
+`skvaller doctor` also checks files and other nodes' ports, and runs a test pull.
 """
 
 from __future__ import annotations
@@ -25,15 +25,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 KEPT_S: Final = 2.0
-"""How long an answer is good for: a page that is open asks every second, and there may be many members."""
+"""How long the findings are cached. An open page polls every second, and there may be many members."""
 
 START_S: Final = 5.0
-"""That the store does not answer yet is no problem for so long."""
+"""For this long after the start, a store that has not answered yet is not reported."""
 
 
 class OwnProblems:
-    """`describe` tells what the agent is (`mirror.admin.api.routes.describe_node`), `refused` whom it refuses now.
-    `started_at` is the agent's start (`time.monotonic`)."""
+    """The agent's current problems.
+
+    `describe` returns the agent's state (`mirror.admin.api.routes.describe_node`), and `refused` the reasons for which
+    it recently refused members. `started_at` is the agent's start (`time.monotonic`).
+    """
 
     def __init__(
         self, describe: Callable[[], Mapping[str, Any]], refused: Callable[[], Sequence[str]], started_at: float
@@ -45,11 +48,11 @@ class OwnProblems:
         self._started_at = started_at
 
     def look(self) -> list[dict[str, str]]:
-        """The findings that are no good news, the worst first: `check`, `level`, `what`, `why` and `remedy`."""
+        """The warnings and problems, worst first, each with `check`, `level`, `what`, `why` and `remedy`."""
         if time.monotonic() >= self._good_until:
             agent = self._describe()
             if time.monotonic() - self._started_at < START_S:
-                agent = {**agent, "store_answers": True}  # it is asked for the first time just now
+                agent = {**agent, "store_answers": True}  # its first answer may still be on its way
             findings = [each for each in find(agent, self._refused()) if each.level > Level.OK]
             self._found = [
                 {
@@ -66,8 +69,8 @@ class OwnProblems:
 
 
 def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
-    """All findings about an agent; `refused` are reasons, in words."""
-    # The counts of strangers are of all times; who is refused now is told below.
+    """All findings about an agent. `refused` has the reasons for which it recently refused members."""
+    # These counters include refusals from long ago. Current ones are reported below.
     now = {**agent, "refused_connections": 0, "refused_peers": 0, "dropped_messages": {}}
     runtime = Runtime(Path(agent["containerd_socket"]))
     facts = NodeFacts("", now, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
@@ -78,7 +81,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     yield from check_kept_layers(agent)
     yield from check_prefetching(agent)
     yield from check_cpu(agent)
-    if agent["members"] or agent["alone"] or not agent["seeds"]:  # else it is joining
+    if agent["members"] or agent["alone"] or not agent["seeds"]:  # otherwise it is still joining
         yield from check_members(facts)
     yield from check_secret(facts)
     yield from check_encryption(facts)

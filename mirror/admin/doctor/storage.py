@@ -1,4 +1,4 @@
-"""The checks of what the agent stores itself: free space, and the copies of pushed images."""
+"""The doctor's checks of what the agent stores itself: free space, kept layers, and the copies of pushed images."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WITHOUT_SPACE: Final = {
 
 
 def check_disks(facts: NodeFacts) -> Iterator[Finding]:
-    """Do the agent's directories have free space?"""
+    """Report the agent's directories that have no free space."""
     for each in facts.full_directories:
         yield Finding(
             "disk",
@@ -34,7 +34,7 @@ def check_disks(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Has the agent seen that this node loses the layers that it pulls?"""
+    """Warn if the agent has seen this node lose the layers that it pulls."""
     if reason := agent.get("layers_not_kept"):
         if "disk_free_min" in reason:
             remedy = "Free space on that disk, or lower disk_free_min (in the chart diskFreeMin) if the kubelet allows."
@@ -60,7 +60,7 @@ def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_push_here(facts: NodeFacts) -> Iterator[Finding]:
-    """Does this node take copies of pushed images?"""
+    """Report why this node takes no copies of pushed images."""
     is_reported = any(each["setting"] == "push_dir" for each in facts.full_directories)
     if (problem := facts.pushed.get("problem")) and not is_reported:
         yield Finding(
@@ -81,7 +81,7 @@ def check_push_here(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
-    """Can the cluster take more pushed images?"""
+    """Warn if the cluster cannot take many more pushed images."""
     pushed, images = facts.pushed, facts.pushed.get("images", ())
     if pushed.get("keepers") == 0:
         yield Finding(
@@ -119,7 +119,7 @@ def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_copies(facts: NodeFacts) -> Iterator[Finding]:
-    """Does every pushed image have its copies?"""
+    """Report pushed images that have too few copies, or none."""
     images = facts.pushed.get("images", ())
     if lost := [each["name"] for each in images if each.get("lost")]:
         yield Finding(

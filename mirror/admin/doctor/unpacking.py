@@ -1,4 +1,4 @@
-"""How containerd turns layers into files: snapshotters that bypass the mirror, and a faster gzip.
+"""The doctor's checks of how containerd unpacks layers: snapshotters that bypass the mirror, and a faster gzip.
 
 Source: containerd, pkg/archive/compression/compression.go (`gzipDecompress`); the snapshotters' own manuals.
 """
@@ -43,7 +43,7 @@ def has_igzip(runtime_socket: Path) -> bool | None:
 
 
 def check_snapshotter(facts: NodeFacts) -> Iterator[Finding]:
-    """Do layers come through containerd, and so through the mirror?"""
+    """Warn about snapshotters that download layers themselves, and so bypass the mirror."""
     for product in _remote_snapshotters(facts):
         yield Finding(
             "snapshotter",
@@ -56,7 +56,7 @@ def check_snapshotter(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_igzip(facts: NodeFacts) -> Iterator[Finding]:
-    """Could containerd unpack faster?"""
+    """Suggest igzip if containerd would use it to unpack faster."""
     if facts.runtime.version >= (2, 0) and facts.runtime.has_igzip is False and not _remote_snapshotters(facts):
         yield Finding(
             "unpacking",

@@ -53,7 +53,7 @@ def containerd_at_hand(self: ContainerdStore, request: Request) -> Content | Non
 def open_at_hand(self: ContentDirectory, digest: Digest) -> int | None:
     """`ContentDirectory.open_at_hand`: the descriptor of an object that is known to be whole."""
     size = self.sizes.get(digest)
-    if size is None or digest in self._spoilt or self.lacks(digest):
+    if size is None or digest in self._damaged or self.lacks(digest):
         return None
     return _open(self.file(digest), lambda status: status.st_size == size)
 

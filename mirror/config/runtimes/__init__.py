@@ -1,1 +1,1 @@
-"""The configuration of containerd, Docker and podman: pointed at the agent, and restored."""
+"""Configures containerd, Docker and podman to use the mirror, and restores their files afterwards."""

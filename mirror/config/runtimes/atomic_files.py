@@ -1,9 +1,9 @@
-"""Changes to configuration files that are not ours alone: whole or not at all, and told one by one.
+"""Changes configuration files that belong to other programs, atomically, and reports a result for each file.
 
-A file is replaced at once and keeps its mode and owner; a new directory appears with its file in it. What a run that
-was killed leaves behind are temporaries, under a name of our own, which the next run removes.
+A replaced file keeps its mode and owner, and a new directory appears together with its file. A killed run leaves only
+temporary files with `TEMPORARY_PREFIX`, which the next run removes.
 
-Within `rehearsal()` nothing is written, and the same changes are told as those that would be made.
+Inside `rehearsal()` nothing is written, but the same changes are reported.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-"""A larger file is refused: it is something else."""
+"""A larger file is refused, because it cannot be a configuration file."""
 TEMPORARY_PREFIX: Final = ".skvaller-new-"
 _REHEARSED: Final = ContextVar("rehearsed", default=False)
 
 
 class FileTextError(ValueError):
-    """The text of a file is not what can be handled; says why. Nothing was changed."""
+    """A file's text cannot be handled; the message says why. Nothing was changed."""
 
 
 class Action(Enum):
-    """What became of a file."""
+    """What happened to a file."""
 
     CREATED = "created"
     CHANGED = "changed"
@@ -47,7 +47,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What became of the file at `path`, and why where that is not plain."""
+    """What happened to the file at `path`. `detail` gives the reason if it is not obvious."""
 
     path: Path
     action: Action
@@ -55,7 +55,7 @@ class Change:
 
     @property
     def failed(self) -> bool:
-        """Whether the file is not as asked, and somebody should look at it. It was left as it was."""
+        """Whether the file could not be changed and needs the operator's attention. It was left as it was."""
         return self.action is Action.FAILED
 
     def __str__(self) -> str:
@@ -64,7 +64,7 @@ class Change:
 
 @contextmanager
 def rehearsal(*, on: bool = True) -> Iterator[None]:
-    """Let nothing be written meanwhile, unless it is not `on`."""
+    """A dry run: while `on`, nothing is written inside this block."""
     token = _REHEARSED.set(on)
     try:
         yield
@@ -73,12 +73,12 @@ def rehearsal(*, on: bool = True) -> Iterator[None]:
 
 
 def is_rehearsed() -> bool:
-    """Whether nothing is to be written: for what is done without `replace`, `create` and `remove`."""
+    """Whether this is a dry run. Code that writes without `replace`, `create` or `remove` must check it."""
     return _REHEARSED.get()
 
 
 def read(file: Path) -> str | None:
-    """The text of the file with its own line ends, or None when there is none. Raises `FileTextError`."""
+    """A file's text with its line endings unchanged; None if it does not exist. Raises `FileTextError`."""
     try:
         with file.open("rb") as opened:
             data = opened.read(FILE_BYTES_MAX + 1)
@@ -93,22 +93,23 @@ def read(file: Path) -> str | None:
 
 
 def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
-    """Write the file at once: a reader, and a machine that loses power, has the old text or the new one.
+    """Write a file atomically: a reader sees the old text or the new one, also after a power cut.
 
-    It keeps its owner and mode, unless it is to have another `mode`. Nobody can open it who could not in the end.
+    The file keeps its owner and mode unless `mode` is given. The temporary file never has wider permissions than the
+    result.
     """
     if is_rehearsed():
         return
     temporary = _temporary(file)
     before = file.stat() if mode is None and file.exists() else None
-    rights = stat.S_IMODE(before.st_mode) if before else mode
+    permissions = stat.S_IMODE(before.st_mode) if before else mode
     try:
-        made = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if rights is None else rights)
+        made = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if permissions is None else permissions)
         with os.fdopen(made, "wb") as written:
             if before:
                 os.fchown(made, before.st_uid, before.st_gid)
-            if rights is not None:
-                os.fchmod(made, rights)
+            if permissions is not None:
+                os.fchmod(made, permissions)
             written.write(text.encode() if isinstance(text, str) else text)
             written.flush()
             os.fsync(written.fileno())
@@ -119,7 +120,7 @@ def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
 
 
 def create(file: Path, text: str) -> None:
-    """Write a new file. Directories that it needs appear with it in one step, never empty."""
+    """Write a new file. Missing directories appear together with it, and are never seen empty."""
     if is_rehearsed():
         return
     missing = missing_directories(file)
@@ -139,7 +140,7 @@ def create(file: Path, text: str) -> None:
 
 
 def remove(file: Path, directories: int) -> None:
-    """Remove a file and, of the innermost `directories` above it, those that hold nothing else; they go in one step."""
+    """Remove a file, and in the same step those of its innermost `directories` that contain nothing else."""
     if is_rehearsed():
         return
     for directory in reversed(file.parents[:directories]):
@@ -156,7 +157,7 @@ def _temporary(path: Path) -> Path:
 
 
 def guarded(file: Path, work: Callable[[], Change]) -> Change:
-    """Do the work on one file; what goes wrong is a result like any other."""
+    """Do the work on one file, and turn an error into a failed `Change`."""
     try:
         return work()
     except FileTextError as error:
@@ -166,17 +167,17 @@ def guarded(file: Path, work: Callable[[], Change]) -> Change:
 
 
 def reason(error: OSError) -> str:
-    """What the system says."""
+    """The operating system's message for an error."""
     return error.strerror or str(error)
 
 
 def missing_directories(file: Path) -> list[Path]:
-    """Those above the file that are not there, the innermost first."""
+    """The file's parent directories that do not exist, innermost first."""
     return [directory for directory in file.parents if not directory.exists()]
 
 
 def sweep(root: Path, files: Iterable[Path]) -> list[Change]:
-    """Remove what runs that were interrupted left behind."""
+    """Remove the temporary files that interrupted runs left behind."""
     changes = []
     for directory in sorted({root, *root.parents, *(file.parent for file in files)}):
         for leftover in sorted(directory.glob(f"{TEMPORARY_PREFIX}*")):

@@ -1,12 +1,12 @@
-"""containerd's `config_path`: the directories of hosts.toml files, and which of them counts for a registry.
+"""Interprets containerd's `config_path`: the directories of hosts.toml files, and which one applies to a registry.
 
-It is a list, separated by colons. Who pulls reads it in its own way:
+It is a list separated by colons, which containerd's two ways of pulling read differently:
 
-- The CRI plugin goes through the list, and stops at the first directory that has the registry or `_default`. So a
-  `_default` hides what later directories say of a registry.
-- The transfer service, which pulls since containerd 2.1, takes the whole list for the name of one directory:
-  `/etc/containerd/certs.d:/etc/docker/certs.d`, which lies in `/etc/containerd/certs.d:`. Nobody has that, so it finds
-  no hosts.toml at all, until somebody makes it (`mirror.config.runtimes.combined_dir`).
+- The CRI plugin stops at the first directory that has the registry or `_default`. So a `_default` hides the registries
+  in later directories.
+- The transfer service, which pulls since containerd 2.1, treats the whole list as one path:
+  `/etc/containerd/certs.d:/etc/docker/certs.d`, below `/etc/containerd/certs.d:`. It finds no hosts.toml at all until
+  that path is created (`mirror.config.runtimes.combined_dir`).
 
 Source: containerd, core/remotes/docker/config/hosts.go (`HostDirFromRoot`), internal/cri/server/images/image_pull.go
 (`hostDirFromRoots`), core/transfer/registry/registry.go.
@@ -30,9 +30,9 @@ def split(config_path: Path) -> tuple[Path, ...]:
 
 
 def registries_in(root: Path) -> list[str]:
-    """The names of the directories in one of them, sorted; none when it is not there. Hidden ones are no registries.
+    """The sorted names of the directories in `root`, without hidden ones; empty if it does not exist.
 
-    Raises `OSError` when it cannot be read.
+    Raises `OSError` if it cannot be read.
     """
     if not root.exists():
         return []
@@ -40,7 +40,7 @@ def registries_in(root: Path) -> list[str]:
 
 
 def in_force(roots: Sequence[Path]) -> dict[str, Path]:
-    """The directory that counts for each name, `_default` included. Raises `OSError` when one cannot be read."""
+    """The directory that applies to each name, including `_default`. Raises `OSError` if one cannot be read."""
     found: dict[str, Path] = {}
     for root in roots:
         for name in registries_in(root):

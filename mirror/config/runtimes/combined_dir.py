@@ -1,8 +1,9 @@
-"""The directory that containerd's transfer service takes a list of directories for, so that it finds hosts.toml files.
+"""Creates the directory that containerd's transfer service reads when `config_path` is a list.
 
-`mirror.config.runtimes.certs_dirs` says why it looks there. Ours has a link for each registry, and one for `_default`,
-to the directory that counts for it in the list; so whoever pulls reads the same files. A hidden file marks it as ours.
-One that an operator has made is theirs, and is treated like the other directories of hosts.toml files.
+That service treats the whole list as one path (`mirror.config.runtimes.certs_dirs`). The combined directory has a link
+for each registry and for `_default`, to the directory that applies in the list. So the transfer service and the CRI
+plugin read the same files. A hidden file marks the directory as ours. If the operator created it, it is treated like
+any other directory of hosts.toml files.
 """
 
 from __future__ import annotations
@@ -35,23 +36,23 @@ _TEXT: Final = (
 
 
 def place(roots: Sequence[Path]) -> Path:
-    """Where the transfer service looks when `config_path` is this list."""
+    """The path that the transfer service reads when `config_path` is this list."""
     return Path(":".join(map(str, roots)))
 
 
 def is_theirs(roots: Sequence[Path]) -> bool:
-    """Whether an operator has made the directory."""
+    """Whether the operator created the combined directory."""
     directory = place(roots)
     return len(roots) > 1 and directory.is_dir() and not (directory / MARK).exists()
 
 
 def link(roots: Sequence[Path]) -> Change:
-    """Make the directory, or bring it up to date."""
+    """Create the combined directory, or update its links."""
     return guarded(place(roots), partial(_link, roots))
 
 
 def unlink(roots: Sequence[Path]) -> Change:
-    """Remove it, and what was made for it, if it is ours."""
+    """Remove the combined directory and the parents that were created for it, if it is ours."""
     return guarded(place(roots), partial(_unlink, place(roots)))
 
 
@@ -71,7 +72,7 @@ def _link(roots: Sequence[Path]) -> Change:
         if old.is_symlink() and old.readlink() != wanted.get(old.name):
             old.unlink()
             action = Action.CHANGED if action is Action.UNCHANGED else action
-    # The default comes last: until then, a registry that has no link yet is asked as if nothing were there.
+    # `_default` comes last. Otherwise it would briefly apply to a registry whose own link is still missing.
     for name in sorted(wanted, key=lambda name: (name == DEFAULT_DIRECTORY, name)):
         new = directory / name
         if not new.is_symlink():

@@ -1,19 +1,18 @@
-"""`skvaller configure` and `skvaller cleanup`: lead containerd to the mirror, and leave no trace.
+"""Adds the mirror to containerd's hosts.toml files (`skvaller configure`), and removes it (`skvaller cleanup`).
 
-containerd reads, for each pull, `<certs.d>/<registry>/hosts.toml`, else `<certs.d>/_default/hosts.toml`. So the
-mirror goes into `_default` and into every directory that exists, whose pulls would bypass it otherwise. Files stay
-the operator's: see `mirror.config.runtimes.hosts_toml` for what is put into them. Where containerd has several such
-directories (`mirror.config.runtimes.certs_dirs`), a `_default` of ours is in the last of them, so that it hides
-nothing.
+For each pull, containerd reads `<certs.d>/<registry>/hosts.toml`, or else `<certs.d>/_default/hosts.toml`. So the
+mirror goes into `_default`, and into every existing directory, whose pulls would otherwise bypass it.
+`mirror.config.runtimes.hosts_toml` describes what is added to a file. If containerd has several directories
+(`mirror.config.runtimes.certs_dirs`), our `_default` goes into the last one, so that it hides nothing.
 
-Invariants: a file is replaced whole or not at all, and keeps its mode and owner; a new directory appears with its
-file in it; a second run changes nothing; what `cleanup` leaves is, byte for byte, what was there before. Files
-that cannot be handled are told and left alone, and the others are handled.
+Invariants: a file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
+A second run changes nothing. `cleanup` restores every file byte for byte. A file that cannot be handled is reported and
+left alone, and the others are still handled.
 
-Where a directory has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table, containerd uses these for
-the registry, and a hosts.toml of ours would end that. Such directories are skipped. Since 1.7.32 and 2.0 containerd
-does so only where hosts.toml is not there, is empty or cannot be parsed. Which one will read the file is not known
-here, so with these a directory that has other keys and such certificates is skipped for nothing.
+If a directory has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table, containerd uses those
+certificates for the registry. Our hosts.toml would end that, so such a directory is skipped. Since 1.7.32 and 2.0,
+containerd uses them only if hosts.toml is missing, empty or invalid. The version is not known here, so with those
+versions a directory whose file has other keys is skipped needlessly.
 
 Source: containerd docs/hosts.md; core/remotes/docker/config/hosts.go (`loadHostDir`, `getSortedHosts`,
 `loadCertFiles`).
@@ -59,25 +58,28 @@ class Mode(Enum):
     """Where the mirror goes in a file that has hosts already."""
 
     PREPEND = "prepend"
-    """In front of them: they are asked when the mirror does not give an object."""
+    """Before them. They are tried if the mirror does not serve an object."""
     APPEND = "append"
-    """Behind them, and before the registry itself."""
+    """After them, and before the registry itself."""
     KEEP = "keep"
     """Nowhere: such a registry is not mirrored."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigureOptions:
-    """What to configure.
+    """What to configure. Raises `SettingsError` for an invalid option.
 
-    `root` is containerd's `config_path` (certs.d): a directory, or several with colons between them. With
-    `transfer_service` a list is made readable for that service too (`mirror.config.runtimes.combined_dir`). `mirror` is
-    the URL of the agent's client face. `registries` names registries that get a directory of their own, each with the
-    URL at which containerd finds it when the mirror does not answer; None where that is `https://<name>`, as containerd
-    assumes (and knows of docker.io that it is `registry-1.docker.io`). If that URL is `mirror`, pulls never fall back.
-    With `only_named` these are the only ones: `_default`, and what else is there, is left alone, or put back as it was.
-    `referrers` says whether the mirror gets that capability. None leaves it as it is: Docker may share the files.
-    Raises `SettingsError`.
+    | field | meaning |
+    |---|---|
+    | `root` | containerd's `config_path`: a directory, or several separated by colons |
+    | `mirror` | the URL of the agent's client port |
+    | `registries` | the registries that get their own directory, each with its fallback URL |
+    | `only_named` | mirror only `registries`; `_default` and other directories are left alone or restored |
+    | `transfer_service` | make a list readable for that service too (`mirror.config.runtimes.combined_dir`) |
+    | `referrers` | whether the mirror gets that capability; None keeps it, because Docker may share the files |
+
+    A fallback URL of None means `https://<name>`, or `registry-1.docker.io` for docker.io. If the URL is `mirror`,
+    pulls never fall back.
     """
 
     root: Path
@@ -121,7 +123,7 @@ def cleanup(root: Path) -> list[Change]:
 
 
 def _extra_root(roots: Sequence[Path]) -> list[Path]:
-    """The directory that an operator has made for the transfer service, unless it is one of the others."""
+    """The combined directory, if the operator created it and it is not a link to one of `roots`."""
     combined = place(roots)
     same = any(root.exists() and combined.samefile(root) for root in roots) if is_theirs(roots) else True
     return [] if same else [combined]
@@ -148,15 +150,15 @@ def _configure(roots: Sequence[Path], options: ConfigureOptions) -> list[Change]
         mirrors[_directory_of(registry, roots, names, home)] = Mirror(options.mirror, server)
     files = _files([*mirrors, *(root / name for root in roots for name in names[root])])
     changes = _sweep(roots, files)
-    # What hides other settings goes when the new `_default` is there. The files of pushed images come first: they stay
-    # the longest, so they have to remember the directories that were made.
+    # A file that hides other settings is removed only after the new `_default` exists. The files of pushed images come
+    # first: they stay the longest, so they must record the directories that were created.
     order = {directory: 0 if mirror.is_registry else 1 for directory, mirror in mirrors.items()}
     for file, directory in sorted(files.items(), key=lambda each: order.get(each[1], 2)):
         if directory in mirrors:
             changes.append(guarded(file, partial(_configure_file, file, mirrors[directory], options)))
         elif (change := guarded(file, partial(_cleanup_file, file))).action is not Action.UNCHANGED:
             changes.append(change)
-    # Beside a `_default`, which hides other directories from nerdctl.
+    # nerdctl needs its links only if there is a `_default`, which hides other directories from it.
     return changes + (nerdctl.unlink(home) if options.only_named else nerdctl.link(home, names[home]))
 
 
@@ -165,7 +167,7 @@ def _cleanup(roots: Sequence[Path]) -> list[Change]:
         files = _files(root / name for root in roots for name in registries_in(root))
     except OSError as error:
         return [Change(roots[0], Action.FAILED, reason(error))]
-    # A file goes after those that lie in directories made for it: then these directories are empty.
+    # Files for which directories were created go last, so that those directories are empty by then.
     in_order = sorted(files, key=_directories_made)
     links = [change for root in roots for change in nerdctl.unlink(root)]
     return _sweep(roots, files) + [guarded(file, partial(_cleanup_file, file)) for file in in_order] + links
@@ -176,9 +178,10 @@ def _sweep(roots: Iterable[Path], files: Iterable[Path]) -> list[Change]:
 
 
 def _home(roots: Sequence[Path], names: Mapping[Path, Collection[str]]) -> Path:
-    """Where directories of ours go: containerd looks no further than to the first `_default`.
+    """The directory in which we create registry directories.
 
-    So ours has to come after all that an operator has set: it is in the last directory that is there.
+    containerd stops at the first `_default`. So ours must come after all of the operator's settings: in the first
+    directory that has the operator's own `_default`, or else in the last one that exists.
     """
     for root in roots:
         file = root / DEFAULT_DIRECTORY / FILE_NAME
@@ -193,7 +196,7 @@ def _home(roots: Sequence[Path], names: Mapping[Path, Collection[str]]) -> Path:
 
 
 def _is_ours(file: Path) -> bool:
-    """Whether nobody but us has written into the file."""
+    """Whether we created the file and it contains only our block."""
     try:
         base, made = without_block(read(file) or "")
     except FileTextError:
@@ -247,7 +250,7 @@ def _cleanup_file(file: Path) -> Change:
 
 
 def _put_back(file: Path, base: str, made: Created) -> Change:
-    """Leave in the file what is not ours, or nothing of it at all when nobody else wrote into it."""
+    """Restore the file's text without our block. Remove the file if we created it and nothing else is in it."""
     if not made.file or base:
         replace(file, base)
         return Change(file, Action.RESTORED)
@@ -256,7 +259,7 @@ def _put_back(file: Path, base: str, made: Created) -> Change:
 
 
 def _directory_of(registry: str, roots: Sequence[Path], names: Mapping[Path, Collection[str]], home: Path) -> Path:
-    """The directory that containerd reads for a registry: the one that exists, in its order of looking."""
+    """The directory that containerd reads for a registry: the first that exists, or else a new one in `home`."""
     registry = parse_registry(registry)
     host, colon, port = registry.rpartition(":")
     without_colon = f"{host}_{port}_" if colon else registry
@@ -268,9 +271,9 @@ def _directory_of(registry: str, roots: Sequence[Path], names: Mapping[Path, Col
 
 
 def _files(directories: Iterable[Path]) -> dict[Path, Path]:
-    """The real hosts.toml of every directory, each once; symbolic links are followed and stay.
+    """The real path of each directory's hosts.toml, without duplicates. Symbolic links are followed and kept.
 
-    A link to nothing is not followed: what should lie there is not ours to say.
+    A dangling link is not followed, because we must not create its target.
     """
     files: dict[Path, Path] = {}
     for directory in directories:

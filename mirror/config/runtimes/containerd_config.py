@@ -1,16 +1,16 @@
-"""A containerd's configuration, as that containerd reads it, as far as pulls are concerned.
+"""Reads containerd's configuration the way a given version of containerd does, for the settings that affect pulls.
 
-What is where differs between generations, and each of these differences has cost somebody an afternoon:
+The versions differ in ways that are easy to miss:
 
-- The table of the CRI plugin is `cri` in files of version 1, `io.containerd.grpc.v1.cri` in version 2, and
-  `io.containerd.cri.v1.images` since version 3. containerd 2 moves what it finds in the older table of an older file
-  over what is in the newer one, and some of it only when the older table names runtimes. The wrong table in a file is
-  ignored without a word.
-- `imports` come after the file that names them. containerd 1 lets a table of theirs replace the whole table of the
-  plugin; containerd 2 merges the two.
-- `config_path` is a list separated by colons. Since 2.1 the transfer service pulls, and takes the list for one
-  directory; but it does not pull when something is set that it does not know.
-- Since 2.2 there is a default for `config_path`, and it is such a list.
+- The CRI plugin's table is `cri` in files of version 1, `io.containerd.grpc.v1.cri` in version 2, and
+  `io.containerd.cri.v1.images` since version 3. containerd 2 copies settings from the older table of an older file over
+  those in the newer table, and some of them only if the older table names runtimes. It silently ignores a table that
+  does not fit the file's version.
+- `imports` are read after the file that names them. In containerd 1 an imported table replaces the plugin's whole
+  table. containerd 2 merges the two.
+- `config_path` is a list separated by colons. Since 2.1 the transfer service pulls, and treats the list as one
+  directory. If a setting is used that this service does not support, the CRI plugin pulls instead.
+- Since 2.2 `config_path` has a default, which is such a list.
 
 Source: containerd, cmd/containerd/server/config (1.x: services/server/config), internal/cri/config
 (`CheckLocalImagePullConfigs`), plugins/cri/images.
@@ -36,10 +36,10 @@ FILES_MAX: Final = 100
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 DEFAULT_CONFIG_PATH: Final = "/etc/containerd/certs.d:/etc/docker/certs.d"
-"""Since 2.2, where nothing else is set."""
+"""The default since containerd 2.2."""
 
 NEWEST: Final = (2, 4, 2)
-"""What is assumed where the version is not known: it understands what older ones do."""
+"""The version to assume if it is unknown. It understands the files of older versions."""
 
 OLDEST: Final = "cri"
 OLDER: Final = "io.containerd.grpc.v1.cri"
@@ -49,16 +49,16 @@ TRANSFER: Final = "io.containerd.transfer.v1.local"
 
 
 class ConfigFileError(Exception):
-    """A file of the configuration cannot be read; says which and why."""
+    """A configuration file cannot be read. The message names the file and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Effective:
-    """What counts for pulls.
+    """The settings that are in effect for pulls.
 
-    `config_path` has the directories of hosts.toml files, none when they are not used; `is_default` says that nobody
-    set it. `misplaced` names tables that set it where this containerd does not look. `transfer_service` is who pulls
-    (else the CRI plugin itself). `files` were read.
+    `config_path` has the directories of hosts.toml files, and is empty if they are not used. `is_default` means that no
+    file sets it. `misplaced` names the tables that set it where this containerd ignores it. `transfer_service` says
+    whether that service pulls, and not the CRI plugin. `files` are the files that were read.
     """
 
     config_path: tuple[Path, ...]
@@ -72,7 +72,7 @@ class Effective:
     table: str = ""
     """The plugin's table that this containerd reads."""
     credentials_for: tuple[str, ...] = ()
-    """Registries that it has credentials of its own for."""
+    """The registries for which the configuration has credentials."""
     snapshotters: tuple[str, ...] = ()
     """The snapshotters that are set for pods, in general or for one runtime handler."""
     parallel_ranges: bool = False
@@ -114,7 +114,7 @@ def _import_path(file: Path, pattern: str, version: Version) -> Path:
 
 
 def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effective:
-    """What a containerd of this version makes of the files."""
+    """The settings that a containerd of this version gets from the files."""
     modern = version >= (2, 0)
     plugins: dict[str, Any] = {}
     disabled: list[str] = []
@@ -170,7 +170,7 @@ def _older_table(document: Table, version: Version) -> str | None:
 
 
 def _migrated(document: Table, version: Version) -> dict[str, Any]:
-    """The plugins of a file as containerd 2 sees them: what older versions wrote elsewhere is moved."""
+    """A file's plugins as containerd 2 sees them, after it has migrated the older table."""
     plugins = dict(document.get("plugins") or {})
     older = plugins.get(_older_table(document, version) or "")
     if older is None:
@@ -188,7 +188,7 @@ _MOVED_WITH_RUNTIMES: Final = ("discard_unpacked_layers", "disable_snapshot_anno
 
 
 def _merged(first: Table, second: Table) -> dict[str, Any]:
-    """Both; where both say something, the second."""
+    """Merge two tables recursively. The second takes precedence."""
     result = dict(first)
     for key, value in second.items():
         before = result.get(key)
@@ -200,7 +200,7 @@ def _merged(first: Table, second: Table) -> dict[str, Any]:
 
 
 def _pulls_itself(images: Table) -> bool:
-    """Whether something is set that the transfer service does not know, so that the CRI plugin pulls itself."""
+    """Whether a setting is used that the transfer service does not support, so that the CRI plugin pulls."""
     registry = images.get("registry") or {}
     return (
         bool(images.get("use_local_image_pull"))

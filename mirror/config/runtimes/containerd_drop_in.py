@@ -1,11 +1,11 @@
-"""Makes containerd read hosts.toml files: a drop-in with `config_path`, and the import that brings it in.
+"""Makes containerd read hosts.toml files, with a drop-in file that sets `config_path` and an import of that file.
 
-The drop-in lies in `conf.d` beside containerd's configuration file and is of the same `version`, since containerd 2
-reads all files as it reads the newest. containerd 1 takes a plugin's table from the last file that has it and forgets
-the others', so there the drop-in repeats the whole table; `refresh` brings it up to date.
+The drop-in is in `conf.d` beside containerd's configuration file. It has the same `version`, because containerd 2 reads
+all files as if they had the newest version among them. containerd 1 takes a plugin's whole table from the last file
+that has it, so there the drop-in repeats that table. Calling `enable` again updates the copy.
 
-The configuration file gets one marked line that imports the drop-in, unless it imports it already. `disable` takes that
-out again, byte for byte. containerd reads all of this when it starts.
+The configuration file gets one marked line that imports the drop-in, unless it already imports it. `disable` restores
+the file byte for byte. containerd reads these files only when it starts.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.containerd_config import Table, Version
 
 NAME: Final = "conf.d/zz-skvaller.toml"
-"""Beside the configuration file, and behind the others there: the last file counts."""
+"""The drop-in's path, relative to the configuration file. It sorts last, because the last file takes precedence."""
 _MADE: Final = "# Made by `skvaller configure --enable`, made-directories="
 _BEGIN: Final = "# >>> skvaller >>> (taken out by `skvaller cleanup`)\n"
 _END: Final = "# <<< skvaller <<<\n"
@@ -56,7 +56,7 @@ _IMPORTS = re.compile(r"^imports[ \t]*=[ \t]*\[[^\]\n]*\][ \t]*(?:#[^\n]*)?\r?(?
 
 
 def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
-    """What makes this containerd read hosts.toml files, as one adds it to its configuration file."""
+    """The table that sets `config_path`, for a file that lacks it. `containerd_advice` also handles other files."""
     table = registry_table(documents, version)
     return f'[plugins.{key_text(table)}.registry]\n  config_path = "{config_path}"\n'
 
@@ -80,14 +80,14 @@ def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version
 
 
 def is_enabled(file: Path) -> bool:
-    """Whether there is a drop-in of ours."""
+    """Whether our drop-in exists."""
     return (file.parent / NAME).exists()
 
 
 def disable(file: Path) -> list[Change]:
-    """Undo `enable`; a result for each file that it had changed."""
+    """Undo `enable`, and return a result for each file that it had changed."""
     drop_in = file.parent / NAME
-    # The import goes first: containerd does not start when a file that is imported is not there.
+    # Remove the import first: containerd does not start if an imported file is missing.
     changes = [guarded(file, partial(_end_import, file)), guarded(drop_in, partial(_remove, drop_in))]
     return [change for change in changes if change.action is not Action.UNCHANGED]
 
@@ -99,7 +99,7 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
     except ConfigFileError as error:
         return str(error)
     wanted = tuple(Path(path) for path in str(config_path).split(":") if path)
-    # The file with the last word is the last one without which the result would be different.
+    # Find the last file that changes the result.
     results = [effective(documents[: count + 1], version).config_path for count in range(len(documents))]
     if results[-1] == wanted:
         return ""

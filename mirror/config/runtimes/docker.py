@@ -124,7 +124,7 @@ def _version(text: str) -> tuple[int, ...]:
 
 
 def is_registry(name: str) -> bool:
-    """`_default` is none, and neither is containerd's `registry.example_5000_`, which Docker never read itself."""
+    """Whether a name is a registry's. `_default` is not, nor is `registry.example_5000_`, which Docker never reads."""
     try:
         parse_registry(name)
     except InvalidReferenceError:

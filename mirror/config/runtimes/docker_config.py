@@ -1,4 +1,4 @@
-"""How the Docker daemon of this machine is configured: daemon.json, and the flags of the dockerd that runs.
+"""Reads the configuration of this machine's Docker daemon: daemon.json, and the flags of the running dockerd.
 
 Docker's socket is not used here, because systemd would start a stopped Docker for the first connection.
 """
@@ -30,10 +30,10 @@ LOOPBACK: Final = "127.0.0.0/8"
 
 @dataclass(frozen=True, slots=True)
 class DockerConfig:
-    """`file` is the daemon.json in use. `mirrors` are Docker Hub's, without a slash at the end.
+    """Docker's settings. `file` is the daemon.json in use, and `mirrors` are Docker Hub's, without a trailing slash.
 
-    `mirror_flag`: dockerd has `--registry-mirror`, so it would refuse to start with that setting in its file too.
-    `loopback_names` are the names below `localhost` in /etc/hosts. `proxies` has those of `PROXIES` that are set.
+    `mirror_flag` means that dockerd has `--registry-mirror`, so it would refuse to start with that setting in its file
+    too. `loopback_names` are the names below `localhost` in /etc/hosts. `proxies` has those of `PROXIES` that are set.
     """
 
     file: Path = DAEMON_JSON
@@ -51,10 +51,10 @@ class DockerConfig:
 
     @property
     def insecure_networks(self) -> list[str]:
-        """Those that are given as networks.
+        """The insecure registries that are given as networks.
 
-        Docker adds loopback by itself once it has any insecure registry or mirror. That matters only for a name of
-        loopback that is not listed: containerd knows `localhost` and the addresses.
+        Docker adds loopback by itself once it has any insecure registry or mirror. That matters only for a loopback
+        name that is not listed, because containerd already knows `localhost` and the loopback addresses.
         """
         networks = []
         for each in self.insecure:
@@ -88,7 +88,7 @@ def find_dockerd() -> tuple[Path, list[str]] | None:
 
 
 def read_config(arguments: list[str] | None) -> DockerConfig:
-    """What a dockerd with these `arguments` is configured with. Raises `FileTextError` and `OSError`."""
+    """The configuration of a dockerd with these `arguments`. Raises `FileTextError` and `OSError`."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config-file", type=Path, default=DAEMON_JSON)
     for name in ("containerd", *PROXIES):

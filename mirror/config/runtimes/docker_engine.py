@@ -1,6 +1,6 @@
-"""Docker's Engine API, as far as it is used: what the engine is, its images and containers, and a pull.
+"""A client for the parts of Docker's Engine API that are used: its version and store, images, containers and pulls.
 
-Requests are HTTP/1.0 without an API version: every engine then answers in its own version, and ends the body by closing
+Requests are HTTP/1.0 without an API version. Every engine then answers in its own version, and ends the body by closing
 the connection. Closing it from this side cancels a pull.
 """
 
@@ -67,7 +67,7 @@ class Docker:
         self._socket = socket
 
     async def engine(self) -> Engine:
-        """What it is."""
+        """The engine's version, image store and mirrors."""
         info = await self._get("/info")
         try:
             containerd = info.get("Containerd") or {}
@@ -96,20 +96,22 @@ class Docker:
     async def pull(self, image: str, login: Mapping[str, str] | None = None) -> None:
         """Do `docker pull`; `login` has `username`, `password` and `serveraddress`. Raises `DockerError`."""
         header = f"X-Registry-Auth: {base64.urlsafe_b64encode(orjson.dumps(login)).decode()}\r\n" if login else ""
-        async with aclosing(self._ask("POST", f"/images/create?{urlencode({'fromImage': image})}", header)) as progress:
+        async with aclosing(
+            self._request("POST", f"/images/create?{urlencode({'fromImage': image})}", header)
+        ) as progress:
             async for step in progress:
                 if failure := step.get("errorDetail", {}).get("message") or step.get("error"):
                     raise DockerError(str(failure))
 
     async def _get(self, path: str) -> Any:
         try:
-            async with asyncio.timeout(ANSWER_S_MAX), aclosing(self._ask("GET", path)) as documents:
+            async with asyncio.timeout(ANSWER_S_MAX), aclosing(self._request("GET", path)) as documents:
                 return await anext(documents)
         except (TimeoutError, StopAsyncIteration) as error:
             raise UnavailableError(f"Docker does not answer at {self._socket}") from error
 
-    async def _ask(self, method: str, path: str, header: str = "") -> AsyncGenerator[Any]:
-        """The JSON documents of the answer, one a line."""
+    async def _request(self, method: str, path: str, header: str = "") -> AsyncGenerator[Any]:
+        """Send a request, and yield the JSON document on each line of the response."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket, limit=LINE_BYTES_MAX)
             with closing(writer):

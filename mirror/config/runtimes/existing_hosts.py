@@ -1,11 +1,12 @@
-"""What led the runtime to its registries before the mirror, taken over: the hosts.toml files of containerd.
+"""Reads the operator's hosts.toml files, so that the agent reaches each registry the way containerd would.
 
-`skvaller configure` puts the mirror before the hosts that an operator had set (a cache, certificates, plain HTTP). They
-stay in the file, for when the mirror does not answer. When it does, it asks them in its turn, as containerd would have.
+`skvaller configure` puts the mirror before the hosts that the operator had set, such as a cache, certificates or plain
+HTTP. Those hosts stay in the file as containerd's fallback, and the agent uses them as its own upstream.
 
-A host at the same place as the registry is the registry itself, spoken to as the file says. The others are mirrors,
-where runtimes log in if they have to (`mirror.upstream.source`). The mirror's own block is passed over, and so is
-whatever leads back to it. What cannot be used is told, and left out: the registry is then where its name says.
+A host with the registry's own address is the registry, with the file's settings. The other hosts are mirrors, at which
+the runtime logs in if it has to (`mirror.upstream.source`). The mirror's own block is ignored, and so is any host that
+points back to the agent. A file that cannot be used is logged and left out, and its registry is then reached by its
+name.
 
 On K3s and RKE2, a file that lists hosts and has no `server` key forbids the registry
 (`--disable-default-registry-endpoint`). The agent then asks only those hosts, as their containerd does.
@@ -44,7 +45,7 @@ log = logging.getLogger("mirror.takeover")
 
 
 def host_files(config_path: Path) -> list[Path]:
-    """The hosts.toml files that count in containerd's `config_path`; none when there is no directory. Blocks."""
+    """The hosts.toml files that apply in containerd's `config_path`; empty if there is no directory. This blocks."""
     try:
         files = [directory / FILE_NAME for directory in in_force(split(config_path)).values()]
     except OSError as error:
@@ -54,7 +55,7 @@ def host_files(config_path: Path) -> list[Path]:
 
 
 def take_over(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
-    """What the files below `config_path` say, by registry. `own_port` is the client face's. Blocks."""
+    """Read the files below `config_path`, by registry. `own_port` is the agent's client port. This blocks."""
     taken = {}
     files = host_files(config_path)
     if len(files) > DIRECTORIES_MAX:
@@ -71,39 +72,39 @@ def take_over(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
 
 
 def read_hosts(name: str, text: str, directory: Path, own_port: int) -> ExistingHosts:
-    """What one file says; `name` is its registry's. Raises one of `TOML_ERRORS`."""
+    """Parse the hosts.toml of the registry `name`. Raises one of `TOML_ERRORS`."""
     document = parse_toml(without_block(text)[0])
     server = document.get("server")
     itself = _endpoint(str(server), document, directory) if server else _settings(name, document, directory)
-    if server and itself is not None and _place(itself) == ("docker.io", 443):  # as containerd has it
+    if server and itself is not None and _address(itself) == ("docker.io", 443):  # containerd does the same
         itself = usual_endpoint("docker.io")
-    place = None if name == FOR_ALL else _place(itself or usual_endpoint(name))
+    address = None if name == FOR_ALL else _address(itself or usual_endpoint(name))
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
     gives = "pull" in read_capabilities(document)
     if server is None and _is_for_k3s(text, directory):
-        gives = gives and all(_leads_back(_endpoint(url, {}, directory), own_port) for url in hosts)
+        gives = gives and all(_is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts)
     mirrors = []
     for url, table in hosts.items():
         if not isinstance(table, dict) or "pull" not in read_capabilities(table):
             continue
         endpoint = _endpoint(url, table, directory)
-        if _place(endpoint) == place or _host(endpoint) == name:
+        if _address(endpoint) == address or _host(endpoint) == name:
             itself, gives = endpoint, True
-        elif not _leads_back(endpoint, own_port):
+        elif not _is_this_agent(endpoint, own_port):
             mirrors.append(replace(endpoint, lets_log_in=True))
     if mirrors and not gives:
         return ExistingHosts(tuple(mirrors), replaces_registry=True)
     if not gives:
         return ExistingHosts((), replace(itself or Endpoint(_usual_url(name)), gives=False))
-    if name == FOR_ALL and itself is not None and itself.url:  # in the place of every registry
+    if name == FOR_ALL and itself is not None and itself.url:  # this server replaces every registry
         return ExistingHosts((*mirrors, itself), replaces_registry=True)
     return ExistingHosts(tuple(mirrors), itself)
 
 
 def read_capabilities(table: Mapping[str, Any]) -> list[str]:
-    """What a host (its table) may be asked for; where nothing is said, everything. Raises `HostsTextError`."""
+    """The capabilities in a host's table, by default `pull` and `resolve`. Raises `HostsTextError`."""
     words = table.get("capabilities", [])
     if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
         raise HostsTextError("capabilities are not a list of words")
@@ -116,15 +117,15 @@ def _is_for_k3s(text: str, directory: Path) -> bool:
 
 
 def _settings(name: str, document: Mapping[str, Any], directory: Path) -> Endpoint | None:
-    """How a registry is spoken to of which no `server` says where it is; None where nothing is said of that."""
+    """The endpoint of a registry whose file has no `server`; None if the file has no settings for it either."""
     if not document.keys() & {"ca", "client", "skip_verify", "header", "rewrite"}:
         return None
     endpoint = _endpoint(usual_endpoint(name).url, document, directory)
-    return replace(endpoint, url=_usual_url(name), resolves=True)  # `capabilities` go with a `server`
+    return replace(endpoint, url=_usual_url(name), resolves=True)  # `capabilities` apply only to a `server`
 
 
 def _usual_url(name: str) -> str:
-    """Where a registry is of which nothing is said; "" for all of them."""
+    """A registry's default URL; empty for `_default`."""
     return "" if name == FOR_ALL else usual_endpoint(name).url
 
 
@@ -193,18 +194,18 @@ def _table(value: object) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _place(endpoint: Endpoint) -> tuple[str, int]:
+def _address(endpoint: Endpoint) -> tuple[str, int]:
     parts = urlsplit(endpoint.url)
     return parts.hostname or "", parts.port or _PORTS[parts.scheme]
 
 
 def _host(endpoint: Endpoint) -> str:
-    """The endpoint's host with its port, as a registry's name has it."""
+    """The endpoint's host and port, written as in a registry's name."""
     return urlsplit(endpoint.url).netloc.lower()
 
 
-def _leads_back(endpoint: Endpoint, own_port: int) -> bool:
-    host, port = _place(endpoint)
+def _is_this_agent(endpoint: Endpoint, own_port: int) -> bool:
+    host, port = _address(endpoint)
     try:
         return port == own_port and (host == "localhost" or ip_address(host).is_loopback)
     except ValueError:

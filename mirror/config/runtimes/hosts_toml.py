@@ -1,15 +1,15 @@
-"""The text of a hosts.toml with the mirror in it: our block is put in or taken out, the rest is not touched.
+"""Adds the mirror's block to the text of a hosts.toml, or removes it, and leaves the rest unchanged. It does no I/O.
 
-containerd asks the hosts of a hosts.toml in the order of their tables, so our block goes in front of the first
-table, or to the end, and keeps to two comment lines that mark it. What containerd will read is compared with what it
-read before: the only difference may be our host, in its place. Nothing here does I/O.
+containerd tries the hosts in the order of their tables, so the block goes before the first table or at the end. Two
+comment lines mark it. The result is parsed and compared with the original: the only difference may be our host, in the
+right position.
 
-The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So where
+The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So if
 our host is the only one, the block has `server = ""`, which other builds of containerd treat as absent. A file that
-lists other hosts gets no such key: leaving it out is how K3s forbids the registry.
+lists other hosts gets no such key, because leaving it out is how K3s forbids the registry.
 
-Where the mirror is the registry, containerd must ask no other host, and a table cannot be disabled from outside. So
-the operator's lines are commented out below the block, until the block is removed.
+If the mirror is the registry, containerd must ask no other host. A table cannot be disabled from outside, so the
+operator's lines below the block are commented out until the block is removed.
 
 Source: containerd docs/hosts.md, and core/remotes/docker/config/hosts.go for the order; the same file in
 k3s-io/containerd (`parseHostsFile`).
@@ -43,14 +43,14 @@ _COMMENT_ABOVE = re.compile(r"(?:^[ \t]*#[^\n]*\n)+\Z", re.MULTILINE)
 
 
 class HostsTextError(FileTextError):
-    """The text cannot take the block, or the block in it is damaged; says why. Nothing was changed."""
+    """The block cannot be added to the text, or the existing block is damaged. Nothing was changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
-    """What our block says: the mirror's URL, and where the registry is if containerd would not know (or None).
+    """The content of our block: the mirror's URL, and the registry's URL if containerd cannot derive it.
 
-    `server` is for files that we make. A file of the operator's says itself where its registry is.
+    `server` is used only in files that we create. The operator's own file already says where its registry is.
     """
 
     url: str
@@ -70,14 +70,14 @@ class Mirror:
 
 @dataclass(frozen=True, slots=True)
 class Created:
-    """What did not exist before us: the file, and how many directories above it. The block remembers it."""
+    """Whether we created the file, and how many directories above it. The block records this for the cleanup."""
 
     file: bool = False
     directories: int = 0
 
 
 def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) -> str:
-    """`text`, which has no block, with ours in it, before the other hosts or behind them. Raises `HostsTextError`."""
+    """Add our block to a text that has none, before or after the other hosts. Raises `HostsTextError`."""
     if text.startswith(BYTE_ORDER_MARK):  # it stays the first character
         return BYTE_ORDER_MARK + with_block(text[1:], mirror, made, first=first)
     if mirror.is_registry:
@@ -108,9 +108,9 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
 
 
 def without_block(text: str) -> tuple[str, Created | None]:
-    """`text` as it was before our block, and what we had made; (text, None) when it has no block.
+    """The text without our block, and what we had created; `(text, None)` if it has no block.
 
-    Raises `HostsTextError` when only a part of the block is left.
+    Raises `HostsTextError` if only a part of the block is left.
     """
     if text.startswith(BYTE_ORDER_MARK):
         base, created = without_block(text[1:])
@@ -128,7 +128,7 @@ def without_block(text: str) -> tuple[str, Created | None]:
 
 
 def hosts_of(text: str) -> dict[str, Any] | None:
-    """The host tables by their URLs; None when there is no table `host` in it, or when it is not valid TOML."""
+    """The host tables by URL; None if the text has no `host` table or is not valid TOML."""
     try:
         hosts = parse_toml(text).get("host")
     except TOML_ERRORS:
@@ -150,10 +150,10 @@ def _parse(text: str, complaint: str) -> dict[str, Any]:
 
 
 def _first_table(text: str) -> int:
-    """Where the first table begins, with the comment lines right above it; the end when there is none.
+    """The offset of the first table, including the comment lines right above it; the end if there is no table.
 
-    A line that starts with a bracket may also be inside a list or a string of several lines. There the text
-    above it is not TOML by itself.
+    A line can also start with a bracket inside a multi-line list or string. The text above such a line is not valid
+    TOML by itself.
     """
     for candidate in _TABLE.finditer(text):
         above = text[: candidate.start()]

@@ -1,9 +1,9 @@
-"""Links that let nerdctl find the hosts.toml of a registry although there is a `_default`.
+"""Creates links so that nerdctl still finds a registry's hosts.toml when there is a `_default`.
 
-For `registry.corp` nerdctl 2 looks for `registry.corp_443_`, `registry.corp:443` and `_default`, and only then for
-`registry.corp`. So a `_default` of ours would hide from it what an operator has set for a registry: the address, the
-certificates, a cache. A link by the first of these names leads there. Its target is written in a way of our own
-(`./registry.corp/`), by which `unlink` knows it.
+For `registry.corp`, nerdctl 2 tries `registry.corp_443_`, `registry.corp:443` and `_default` before `registry.corp`.
+Our `_default` would therefore hide the operator's settings for that registry: its address, certificates or cache. A
+link with the first of these names points to the registry's directory. Its target has a distinctive spelling
+(`./registry.corp/`), by which `unlink` recognizes it.
 
 Source: nerdctl, pkg/imgutil/dockerconfigresolver/hostsstore.go (`hostDirsFromRoot`).
 """
@@ -26,9 +26,9 @@ SUFFIX = "_443_"
 
 
 def link(root: Path, names: Collection[str]) -> list[Change]:
-    """Make a link for each of the directories `names` that nerdctl would not find; returns the new ones.
+    """Create a link for each of the directories `names` that nerdctl would miss, and return the new links.
 
-    On a machine without nerdctl there are none.
+    Does nothing on a machine without nerdctl.
     """
     if shutil.which("nerdctl") is None:
         return []
@@ -38,7 +38,7 @@ def link(root: Path, names: Collection[str]) -> list[Change]:
 
 
 def unlink(root: Path) -> list[Change]:
-    """Remove the links that `link` made; returns them."""
+    """Remove the links that `link` created, and return them."""
     return [guarded(path, partial(_unlink, path)) for path in sorted(root.glob(f"*{SUFFIX}")) if _is_ours(path)]
 
 

@@ -1,14 +1,15 @@
-"""Leads podman, skopeo, Buildah and CRI-O to the mirror, with a drop-in of our own for their registries.conf.
+"""Configures podman, skopeo, Buildah and CRI-O to use the mirror, with a drop-in file for their registries.conf.
 
-These clients do not say which registry they mean, so they are led to a port that stands for it
-(`mirror.config.settings.registry_ports`), or else to a path that begins with its name (`127.0.0.1:29990/docker.io`), in
-which a registry's port cannot stand. And they have no mirror for every registry, so each has to be named. A
-`[[registry]]` table in a later file replaces the one of the same prefix in earlier ones as a whole. So our file, which
-sorts behind the others, repeats what the operator has for the registries that are named, with the mirror added; nothing
-else is touched. It says how it was made, so that it can be told when it would come out otherwise now (`review`).
+These clients do not tell a mirror which registry they mean. So they get a port for each registry
+(`mirror.config.settings.registry_ports`), or else a path that starts with its name (`127.0.0.1:29990/docker.io`). Such
+a path cannot contain the registry's port. They also have no default mirror, so each registry must be named.
 
-Their credentials are for the registry and never for a mirror. At a port the mirror may have credentials of its own
-(`podman login 127.0.0.1:29996`); what else is private comes from the registry itself.
+A `[[registry]]` table replaces the whole table with the same prefix in earlier files. So our file, which sorts last,
+repeats the operator's tables for the named registries and adds the mirror. It records the options that it was written
+with, so that `review` can detect that it is out of date.
+
+These clients never send a registry's credentials to a mirror. A registry port can have a login of its own (`podman
+login 127.0.0.1:29996`). All other private images come from the registry.
 
 Source: containers-registries.conf(5); containers/image, pkg/sysregistriesv2 (`updateWithConfigurationFrom`).
 """
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 
 REGISTRIES_CONF: Final = Path("/etc/containers/registries.conf")
 DROP_IN: Final = "zz-skvaller.conf"
-"""Behind the others, in the order of names, for the last one counts."""
+"""This name sorts after the other drop-ins, because the last file takes precedence."""
 MADE: Final = "# Made by `skvaller configure`, made-directories="
 WITH: Final = "# Its options: "
 
@@ -60,9 +61,9 @@ _HEAD: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RegistriesConf:
-    """What to configure: the main file, the URL of the agent's client face, and the registries by name.
+    """What to configure: the main file, the URL of the agent's client port, and the names of the registries.
 
-    `ports` are those on the same address that stand for one registry each.
+    `ports` are the agent's ports for single registries, on the same address.
     """
 
     file: Path
@@ -76,8 +77,8 @@ class RegistriesConf:
 class Review:
     """What `configure` would do now.
 
-    `command` is how it was run, `outdated` whether the drop-in would come out otherwise, and `skipped` why there would
-    be no table for a prefix, by prefix. With an `error` none of this is known.
+    `command` is the command that wrote the drop-in, and `outdated` says whether it would write something else now.
+    `skipped` has the reason for each prefix that would get no table. If `error` is set, neither is known.
     """
 
     command: str
@@ -87,20 +88,20 @@ class Review:
 
 
 def configure(options: RegistriesConf) -> list[Change]:
-    """Write the drop-in; a result for it, and one for each table that cannot be led to the mirror."""
+    """Write the drop-in. Returns its result, and one for each table that cannot use the mirror."""
     ours = drop_in(options.file)
     changes = sweep(ours.parent, [ours])
     skipped: list[Change] = []
     changes.append(guarded(ours, partial(_configure, ours, options, skipped)))
     if not changes[-1].failed:
-        places = {each.registry: _port_place(each, options.mirror) for each in options.ports}
+        places = {each.registry: _port_location(each, options.mirror) for each in options.ports}
         change = signatures.write(options.file.absolute(), places, signatures.entries_in(options.file.absolute()))
         changes += [change] if change.action is not Action.UNCHANGED else []
     return changes + skipped
 
 
 def cleanup(file: Path) -> list[Change]:
-    """Remove the drop-in that goes with a main file, and the directories that were made for it."""
+    """Remove the drop-in of a main file, and the directories that were created for it."""
     ours = drop_in(file)
     changes = sweep(ours.parent, [ours])
     removed = [signatures.write(file.absolute(), {}, {}), guarded(ours, partial(_cleanup, ours))]
@@ -108,7 +109,7 @@ def cleanup(file: Path) -> list[Change]:
 
 
 def review(file: Path) -> Review | None:
-    """Look at the drop-in that goes with a main file; None when there is none of ours. Changes nothing."""
+    """Check the drop-in of a main file, without changing it; None if we have written none."""
     ours = drop_in(file)
     command = "skvaller configure --runtime podman" + ("" if file == REGISTRIES_CONF else f" --registries-conf {file}")
     try:
@@ -118,7 +119,7 @@ def review(file: Path) -> Review | None:
         options = _options(file, old)
         if options is None:
             return Review(command, outdated=True)
-        command = f"{command} {_words(options)}"
+        command = f"{command} {_flags(options)}"
         new, skipped = _text(ours, options, old)
     except (FileTextError, OSError) as error:
         return Review(command, error=str(error))
@@ -135,10 +136,10 @@ def text_with_mirror(
     later: Iterable[tuple[str, Table]] = (),
     signed: Collection[str] = (),
 ) -> tuple[str, dict[str, str]]:
-    """The tables of the drop-in, and why there is none for a prefix, by prefix; `documents` come in their order.
+    """The tables of the drop-in, and the reason for each prefix that gets none. `documents` are in podman's order.
 
-    Those in `later` count more than the drop-in; they come with the names of their files. `signed` has names for which
-    it is set where their signatures are. Raises `FileTextError` for what cannot be repeated.
+    `later` has the files that take precedence over the drop-in, with their names. `signed` has the names for which a
+    signature store is configured. Raises `FileTextError` for a value that cannot be copied.
     """
     documents, later = list(documents), list(later)
     known, repeated = _merged(documents, alone=len(documents) == 1 and not later)
@@ -152,7 +153,7 @@ def text_with_mirror(
         unsigned = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
         for prefix in prefixes:
             table = known.get(prefix, {})
-            place = _place(str(table.get("location") or prefix), mirror, ports)
+            place = _mirror_location(str(table.get("location") or prefix), mirror, ports)
             if prefix in outranked:
                 skipped[prefix] = f"{outranked[prefix]} overrides it; rename that file so that it sorts earlier"
             elif not table and wildcard is not None:
@@ -168,9 +169,10 @@ def text_with_mirror(
 
 
 def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table], dict[str, Table]]:
-    """The table that counts for each prefix; and those that have to be repeated so that they still do.
+    """The table that applies to each prefix, and the tables that the drop-in must repeat so that they still apply.
 
-    Of equal prefixes the first counts while there is one file `alone`, and the last one as soon as there is a drop-in.
+    If there is one file `alone`, the first of two tables with the same prefix applies. With any drop-in, the last one
+    does.
     """
     known: dict[str, Table] = {}
     repeated: dict[str, Table] = {}
@@ -184,7 +186,7 @@ def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table
 
 
 def _why_not(registry: str, table: Table, place: str | None, mode: Mode, *, unsigned: bool) -> str:
-    """Why a table cannot have the mirror; "" when it can."""
+    """Why the mirror cannot be added to a table; empty if it can."""
     if table.get("blocked"):
         return "it is blocked"
     if registry in {"localhost", "127.0.0.1"}:
@@ -214,7 +216,7 @@ def _configure(ours: Path, options: RegistriesConf, skipped: list[Change]) -> Ch
 
 
 def _text(ours: Path, options: RegistriesConf, old: str | None) -> tuple[str, dict[str, str]]:
-    """The drop-in as it should be, and why there is no table for a prefix, by prefix. Raises `FileTextError`."""
+    """The wanted text of the drop-in, and the reason for each prefix without a table. Raises `FileTextError`."""
     others = [options.file.absolute(), *(file for file in sorted(ours.parent.glob("*.conf")) if file != ours)]
     documents = [(file, _parse(file, text)) for file in others if (text := read(file)) is not None]
     entries = signatures.entries_in(options.file.absolute())
@@ -228,18 +230,18 @@ def _text(ours: Path, options: RegistriesConf, old: str | None) -> tuple[str, di
         signed=[name for name, values in entries.items() if any(map(signatures.LOOKASIDE.match, values))],
     )
     made = _made(old) if old is not None else len(missing_directories(ours))
-    return f"{MADE}{made}.\n{WITH}{_words(options)}\n{_HEAD}\n{tables}", skipped
+    return f"{MADE}{made}.\n{WITH}{_flags(options)}\n{_HEAD}\n{tables}", skipped
 
 
-def _words(options: RegistriesConf) -> str:
-    """The options as one gives them to the command."""
+def _flags(options: RegistriesConf) -> str:
+    """The options as command-line flags."""
     words = ["--mirror", options.mirror, "--mode", options.mode.value]
     words += [word for name in sorted(set(options.registries)) for word in ("--registry", name)]
     return " ".join([*words, *(["--registry-ports", ",".join(map(str, options.ports))] if options.ports else [])])
 
 
 def _options(file: Path, text: str) -> RegistriesConf | None:
-    """The options that a drop-in was made with; None when it does not say, or says what cannot be."""
+    """The options that a drop-in was written with; None if they are missing or invalid."""
     words = next((line.removeprefix(WITH) for line in text.splitlines() if line.startswith(WITH)), "").split()
     pairs = list(zip(words[::2], words[1::2], strict=False))
     values = dict(pairs)
@@ -270,7 +272,7 @@ def _tables(document: Table) -> Iterator[tuple[str, Table]]:
 
 
 def _tables_of_version_1(registries: Any) -> list[Table]:
-    """What a file of version 1 says, as tables of version 2. It may stay as it is beside drop-ins of that version."""
+    """Convert a file of version 1 to tables of version 2. The file itself can stay beside drop-ins of version 2."""
     tables: dict[str, dict[str, Any]] = {}
     for key, meaning in (("insecure", "insecure"), ("block", "blocked")):
         section = registries.get(key) if isinstance(registries, dict) else None
@@ -293,7 +295,7 @@ def _made(text: str) -> int:
 
 
 def drop_in(file: Path) -> Path:
-    """Our file beside a main one."""
+    """The path of our drop-in for a main file."""
     return Path(f"{file.absolute()}.d") / DROP_IN
 
 
@@ -304,24 +306,24 @@ def _parse(file: Path, text: str) -> Table:
         raise FileTextError(f"{file} is not valid TOML: {error}") from None
 
 
-def _place(location: str, mirror: str, ports: Iterable[RegistryPort]) -> str | None:
-    """Where the mirror has what is at a location; None when there is no place for it."""
+def _mirror_location(location: str, mirror: str, ports: Iterable[RegistryPort]) -> str | None:
+    """The mirror's location for a registry's location; None if the mirror cannot serve it."""
     url = urlsplit(mirror)
     registry, slash, path = location.partition("/")
     for each in ports:
         if each.registry == registry.lower():
-            return f"{_port_place(each, mirror)}{slash}{path}"
+            return f"{_port_location(each, mirror)}{slash}{path}"
     return None if ":" in location else f"{url.netloc}{url.path.rstrip('/')}/{location}"
 
 
-def _port_place(port: RegistryPort, mirror: str) -> str:
-    """The port that stands for a registry, on the mirror's address."""
+def _port_location(port: RegistryPort, mirror: str) -> str:
+    """The mirror's address with a registry's own port."""
     url = urlsplit(mirror)
     return f"{url.netloc.removesuffix(f':{url.port}')}:{port.port}"
 
 
 def _table(prefix: str, table: Table, ours: Table | None, mode: Mode) -> str:
-    """A table with our mirror in it, or as it is."""
+    """The text of a table, with our mirror added unless `ours` is None."""
     location = str(table.get("location") or prefix)
     mirrors = list(table.get("mirror", []))
     if ours is not None:

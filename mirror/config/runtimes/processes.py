@@ -1,4 +1,4 @@
-"""A running runtime as /proc shows it. Most of that is only for root, and none of it is visible from a pod."""
+"""Inspects a running runtime through /proc. Most of that needs root, and none of it works from a pod."""
 
 from __future__ import annotations
 

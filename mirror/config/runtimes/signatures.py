@@ -1,11 +1,11 @@
-"""Where podman and its kin look for an image's signatures, when the image comes from the mirror.
+"""Tells podman and related tools where to find the signatures of images that come from the mirror.
 
-What their registries.d says of a registry (`lookaside`, `use-sigstore-attachments`) they look up under the name of the
-place that an image really comes from. So a port that stands for a registry needs the same entries, or an image that has
-to be signed would not be accepted from it. They go into a file of our own beside the others.
+They look up their registries.d settings (`lookaside`, `use-sigstore-attachments`) under the location that an image is
+really pulled from. So a registry port needs the same entries as its registry, or an image that must be signed is
+rejected. The copies go into a file of our own in that directory.
 
-Only what containers-registries.d(5) knows is read: a table of names below `docker`, each with plain values. When there
-is anything else, podman is not led to the mirror.
+Only the format of containers-registries.d(5) is parsed: a table of names below `docker`, each with plain values. If a
+file contains anything else, podman is not configured to use the mirror.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _VALUE = re.compile(r" +(?P<text>[a-z-]+\s*:\s*\S.*)")
 
 
 def entries_in(registries_conf: Path) -> Entries:
-    """What registries.d beside a registries.conf says, by registry or a longer name. Raises `FileTextError`."""
+    """The entries of the registries.d beside a registries.conf, by registry or repository. Raises `FileTextError`."""
     found: Entries = {}
     for file in sorted((registries_conf.parent / DIRECTORY).glob("*.yaml")):
         if file.name != NAME:
@@ -45,7 +45,7 @@ def entries_in(registries_conf: Path) -> Entries:
 
 
 def write(registries_conf: Path, places: Mapping[str, str], entries: Entries) -> Change:
-    """Repeat the entries of registries for their ports; `places` has each registry's. Without any the file goes."""
+    """Copy each registry's entries for its port, whose location is in `places`. Without entries, remove the file."""
     text = ""
     for registry, place in sorted(places.items()):
         for name, values in sorted(entries.items()):
@@ -76,7 +76,7 @@ def _read(file: Path, text: str) -> Entries:
         if line in {"docker:", "default-docker:"}:
             below_docker, indent = line == "docker:", ""
         elif line.startswith(" ") and not below_docker:
-            continue  # default-docker, which holds for every place
+            continue  # default-docker applies to every location
         elif (name := _NAME.fullmatch(line)) and indent in {"", name["indent"]}:
             indent, values = name["indent"], found.setdefault(name["name"], [])
         elif values is not None and len(line) - len(line.lstrip()) > len(indent) and (value := _VALUE.fullmatch(line)):

@@ -1,4 +1,4 @@
-"""Keys and values as TOML, for files that repeat what others say."""
+"""Formats keys and values as TOML, for drop-in files that repeat the operator's settings."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def key_text(key: str) -> str:
 
 
 def value_text(value: Any) -> str:
-    """A value on one line; tables become inline tables. Raises `FileTextError` for dates, which nobody needs here."""
+    """A value on one line; tables become inline tables. Raises `FileTextError` for dates, which are not supported."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key_text(key)} = {value_text(each)}" for key, each in value.items()) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(value_text, value)) + "]"
     if not isinstance(value, str | bool | int | float):
         raise FileTextError(f"{value!r} cannot be repeated")
-    # JSON's strings (but for DEL), numbers and booleans are TOML's too.
+    # JSON's strings, numbers and booleans are valid TOML, except for the DEL character.
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

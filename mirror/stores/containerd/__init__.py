@@ -1,22 +1,21 @@
-"""The containerd store: what this node's containerd has, shown to the cluster. It stores nothing itself.
+"""Serves the images in this node's containerd to the cluster. The store keeps no content of its own.
 
-Two independent halves:
+It has two independent halves:
 
-- `content` follows containerd's content directory by inotify. A file there is complete and verified (containerd
-  renames it into place), so a layer can be served seconds before its image is unpacked, and a garbage
-  collection, of which no version of containerd sends an event, is seen as it happens. Bytes are read from the
-  files, never through containerd.
-- `names` follows the image records by gRPC (`client`): which tag means which manifest.
+- `content` watches containerd's content directory with inotify. containerd renames a file into place only when it is
+  complete and verified, so a layer can be served seconds before its image is unpacked. The watch also shows garbage
+  collection, for which no containerd sends an event. Bytes are read from the files, never through containerd.
+- `names` follows the image records over gRPC (`client`), and maps tags to manifests.
 
-It changes two things in containerd. `labels` keeps what is known about tags on their manifests. And a lease of its
-own (`pins`) holds content that would be thrown away, when that is wanted; `unpinned` is for when it is not.
-(`mirror.prefetch` writes layers into containerd, also by `client`.)
-
-So content is served by digest from all namespaces and while containerd is down; names come from the configured
+So content of all namespaces is served by digest, also while containerd is down. Tags come from the configured
 namespaces, and the last known ones stay while containerd is down.
 
-The message classes in `api` are generated from the `.proto` files in `protos`, which hold what is used and no
-more. Made for containerd 1.6 to 2.x.
+The store changes two things in containerd. `labels` records what is known about tags on their manifests. If pins are
+on, `pins` and `pin_lease` keep layers that containerd would discard; otherwise `unpinned` runs. `mirror.prefetch` also
+uses `client`, to write layers into containerd.
+
+The message classes in `api` are generated from the files in `protos`, which declare only the fields in use. They work
+with containerd 1.6 to 2.x.
 """
 
 from mirror.stores.containerd.store import ContainerdSettings, ContainerdStore

@@ -1,6 +1,6 @@
-"""containerd's gRPC API, as far as it is used, with typed answers and this package's errors.
+"""A typed client for the parts of containerd's gRPC API that the agent uses.
 
-Every failure is an `UnavailableError` that tells in one line what containerd (or the socket) said.
+Every failure is an `UnavailableError` with a one-line message from containerd or the socket.
 """
 
 from __future__ import annotations
@@ -65,16 +65,16 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.api.content_pb2 import WriteAction
 
 CALL_TIMEOUT_S: Final = 5.0
-"""How long containerd may take for one answer; it needs a millisecond unless it hangs."""
+"""The timeout of a call. containerd answers in a millisecond unless it hangs."""
 
 SIZE_TIMEOUT_S: Final = 0.5
-"""The same while a client waits for an object whose size is asked for."""
+"""The timeout of a call for an object's size, for which a client is waiting."""
 
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The largest listing that is read: about 100,000 image records, or more than 500,000 objects of a lease."""
+"""The size limit of a response: about 100,000 image records, or more than 500,000 objects of a lease."""
 
 COLLECTION_TIMEOUT_S: Final = 60.0
-"""How long a garbage collection is waited for. It deletes some gigabytes in a second."""
+"""The timeout of a garbage collection, which deletes several gigabytes a second."""
 
 LEASE_S: Final = 24 * 3600.0
 """The default lifetime of a lease. Every lease of the agent expires, so none outlives an uninstall for good."""
@@ -87,9 +87,10 @@ if not TYPE_CHECKING:  # names of the first release
 
 
 class NewContent(NamedTuple):
-    """An object to be written: what the writing is called, its digest, its size in bytes, and what is noted about it.
+    """An object to write into containerd, with its size in bytes and its labels.
 
-    containerd's own pulls call it by the object's role and digest, like `layer-sha256:...` (`remotes.MakeRefKey`).
+    `ref` names the write. containerd's own pulls use the object's role and digest, such as `layer-sha256:...`
+    (`remotes.MakeRefKey`).
     """
 
     ref: str
@@ -99,7 +100,7 @@ class NewContent(NamedTuple):
 
 
 class Containerd:
-    """One connection to a containerd. Made by `connect`."""
+    """A connection to containerd. Create it with `connect`."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         def call(path: str, request: type[Message], response: type[Message]) -> Callable[..., Any]:
@@ -142,7 +143,7 @@ class Containerd:
     async def content_directory(self) -> Path:
         """The directory of the content store, as containerd sees it."""
         request = PluginsRequest(filters=["type==io.containerd.content.v1"])
-        with _failures_told():
+        with _translating_errors():
             response: PluginsResponse = await self._plugins(request, timeout=CALL_TIMEOUT_S)
         for plugin in response.plugins:
             if root := plugin.exports.get("root"):
@@ -151,7 +152,7 @@ class Containerd:
 
     async def images(self, namespace: str) -> Sequence[Image]:
         """All image records of a namespace; none when the namespace does not exist."""
-        with _failures_told():
+        with _translating_errors():
             response: ListImagesResponse = await self._images(
                 ListImagesRequest(), metadata=_in(namespace), timeout=CALL_TIMEOUT_S
             )
@@ -160,7 +161,7 @@ class Containerd:
     async def image(self, namespace: str, name: str) -> Image | None:
         """One image record; None when there is none of that name."""
         response = GetImageResponse()
-        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+        with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
             response = await self._image(GetImageRequest(name=name), metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
         return response.image if response.HasField("image") else None
 
@@ -172,7 +173,7 @@ class Containerd:
     async def labelled_content(self, namespace: str, label: str) -> list[Info]:
         """The objects of a namespace that have a label."""
         request = ListContentRequest(filters=[f'labels."{label}"'])
-        with _failures_told():
+        with _translating_errors():
             listing = self._list_content(request, metadata=_in(namespace), timeout=COLLECTION_TIMEOUT_S)
             return [info async for response in listing for info in response.info]
 
@@ -182,12 +183,12 @@ class Containerd:
         mask = UpdateRequest.FieldMask(paths=[f"labels.{name}" for name in labels])
         request = UpdateRequest(info=Info(digest=str(digest), labels=labels), update_mask=mask)
         response = InfoResponse()
-        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+        with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
             response = await self._update_content(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
         return response.info if response.HasField("info") else None
 
     async def content_labels(self, namespace: str, digest: Digest) -> Mapping[str, str]:
-        """What is noted about an object in a namespace; nothing when it is not there."""
+        """An object's labels in a namespace; empty if it is not there."""
         labels: Mapping[str, str] = (await self._info(namespace, digest, CALL_TIMEOUT_S)).labels
         return labels
 
@@ -198,7 +199,7 @@ class Containerd:
 
     async def _info(self, namespace: str, digest: Digest, timeout_s: float) -> Info:
         response = InfoResponse()
-        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+        with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
             response = await self._content_info(
                 InfoRequest(digest=str(digest)), metadata=_in(namespace), timeout=timeout_s
             )
@@ -212,22 +213,23 @@ class Containerd:
         new: NewContent,
         read: Callable[[int], AsyncGenerator[bytes]],
     ) -> None:
-        """Put an object into a namespace, where the lease holds it. Does nothing if it is there, or another writes it.
+        """Write an object into a namespace under a lease. Does nothing if it exists or another client is writing it.
 
-        `read` gives its bytes from a position on. If this is cancelled, what has come stays as long as the lease does,
-        and whoever writes under the same reference next goes on there. Wrong bytes do not stay. Only for SHA-256.
+        `read` yields its bytes from an offset on. After a cancellation, the bytes so far stay as long as the lease
+        does, and the next writer with the same `ref` continues from there. Wrong bytes are discarded. Only SHA-256 is
+        supported.
         """
         call = self._write(metadata=(*_in(namespace), (LEASE_HEADER, lease)))
 
         async def ask(action: WriteAction, **fields: Any) -> WriteContentResponse:
-            if not call.done():  # else reading tells why
+            if not call.done():  # otherwise the read raises the call's error
                 await call.write(WriteContentRequest(action=action, ref=new.ref, **fields))
             answer: WriteContentResponse = await call.read()
             return answer
 
         whole = {"total": new.size, "expected": str(new.digest)}
         try:
-            with _failures_told(grpc.StatusCode.ALREADY_EXISTS):
+            with _translating_errors(grpc.StatusCode.ALREADY_EXISTS):
                 try:
                     answer = await ask(STAT, **whole)
                 except grpc.aio.AioRpcError as error:
@@ -240,7 +242,7 @@ class Containerd:
                             async for chunk in chunks:
                                 answer = await ask(WRITE, offset=answer.offset, data=chunk)
                 except UnavailableError:
-                    if answer.offset < VERIFY_FIRST_BYTES_MAX:  # then they may have ended because they are wrong
+                    if answer.offset < VERIFY_FIRST_BYTES_MAX:  # the source may have failed its verification
                         await ask(WRITE, offset=0)
                     raise
                 if answer.digest != str(new.digest):
@@ -251,9 +253,9 @@ class Containerd:
             call.cancel()
 
     async def snapshotters(self) -> list[str]:
-        """What it could unpack layers with, also what does not work here."""
+        """The names of all snapshotters, including those that do not work on this node."""
         request = PluginsRequest(filters=["type==io.containerd.snapshotter.v1"])
-        with _failures_told():
+        with _translating_errors():
             response: PluginsResponse = await self._plugins(request, timeout=CALL_TIMEOUT_S)
         return [plugin.id for plugin in response.plugins]
 
@@ -280,7 +282,7 @@ class Containerd:
         """Create a lease with these labels that expires at `ends_at` (Unix time). An existing lease stays as it is."""
         until = datetime.fromtimestamp(int(ends_at), UTC).isoformat().replace("+00:00", "Z")
         request = CreateRequest(id=lease, labels={**labels, EXPIRES_LABEL: until})
-        with _failures_told(fine=grpc.StatusCode.ALREADY_EXISTS):
+        with _translating_errors(fine=grpc.StatusCode.ALREADY_EXISTS):
             await self._create_lease(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def lease_expiries(self, namespace: str) -> dict[str, float]:
@@ -295,32 +297,32 @@ class Containerd:
 
     async def leases(self, namespace: str) -> Mapping[str, Mapping[str, str]]:
         """The labels of all leases of a namespace, by the leases' names."""
-        with _failures_told():
+        with _translating_errors():
             response: ListResponse = await self._list_leases(
                 ListRequest(), metadata=_in(namespace), timeout=CALL_TIMEOUT_S
             )
         return {lease.id: lease.labels for lease in response.leases}
 
     async def delete_image(self, namespace: str, name: str) -> None:
-        """Delete an image record; none is fine."""
-        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+        """Delete an image record, if it exists."""
+        with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
             await self._delete_image(DeleteImageRequest(name=name), metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def delete_lease(self, namespace: str, lease: str, *, collect: bool = False) -> None:
-        """Let go of a lease with all that it holds; none is fine.
+        """Delete a lease, if it exists, and so release all that it holds.
 
-        What nothing else holds is deleted at the next garbage collection. That may wait for a hundred further changes,
-        which on a quiet node is never; with `collect` there is one at once, and it is waited for.
+        The next garbage collection deletes what nothing else holds. containerd may wait for a hundred more changes
+        first, which on a quiet node is never. `collect` starts a collection and waits for it.
         """
         request = DeleteRequest(id=lease, sync=collect)
-        with _failures_told(fine=grpc.StatusCode.NOT_FOUND):
+        with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
             await self._delete_lease(
                 request, metadata=_in(namespace), timeout=COLLECTION_TIMEOUT_S if collect else CALL_TIMEOUT_S
             )
 
     async def leased(self, namespace: str, lease: str) -> set[Digest]:
-        """The content that a lease holds, whether it is there or not."""
-        with _failures_told():
+        """The digests that a lease holds, including those whose content is missing."""
+        with _translating_errors():
             response: ListResourcesResponse = await self._list_resources(
                 ListResourcesRequest(id=lease), metadata=_in(namespace), timeout=CALL_TIMEOUT_S
             )
@@ -331,24 +333,24 @@ class Containerd:
         return held
 
     async def hold(self, namespace: str, lease: str, digest: Digest) -> None:
-        """Put content into a lease, whether it is there (yet) or not."""
+        """Add a digest to a lease. Its content need not exist yet."""
         request = AddResourceRequest(id=lease, resource=_content(digest))
-        with _failures_told():
+        with _translating_errors():
             await self._add_resource(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def release(self, namespace: str, lease: str, digest: Digest) -> None:
-        """Take content out of a lease. Garbage collection follows by itself."""
+        """Remove a digest from a lease. containerd schedules the garbage collection itself."""
         request = DeleteResourceRequest(id=lease, resource=_content(digest))
-        with _failures_told():
+        with _translating_errors():
             await self._delete_resource(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def events(self, kind: str, namespaces: Sequence[str]) -> AsyncGenerator[Envelope, None]:
-        """Every creation, change and deletion of a record from now on, until containerd goes away.
+        """Yield an event for every record that is created, changed or deleted from now on, until containerd stops.
 
-        `kind` is images or containers.
+        `kind` is `images` or `containers`.
         """
         filters = [f'namespace=="{namespace}",topic~="^/{kind}/"' for namespace in namespaces]
-        with _failures_told():
+        with _translating_errors():
             async for envelope in self._subscribe(SubscribeRequest(filters=filters)):
                 yield envelope
         raise UnavailableError("containerd ended the stream of events")
@@ -360,11 +362,11 @@ class Containerd:
 
 @asynccontextmanager
 async def connect(socket: Path) -> AsyncGenerator[Containerd, None]:
-    """A connection to the containerd that listens at `socket`; whether one does, the first call tells."""
+    """Connect to the containerd at `socket`. If it is down, the first call fails."""
     options = [
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-        # Channels of one process share connections, and with them minutes of back-off after a failure. A caller
-        # that connects anew wants to try at once.
+        # By default the channels of a process share connections, and so minutes of backoff after a failure. A new
+        # channel must try at once.
         ("grpc.use_local_subchannel_pool", 1),
     ]
     async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
@@ -380,7 +382,7 @@ def _content(digest: Digest) -> Resource:
 
 
 @contextmanager
-def _failures_told(fine: grpc.StatusCode | None = None) -> Iterator[None]:
+def _translating_errors(fine: grpc.StatusCode | None = None) -> Iterator[None]:
     try:
         yield
     except grpc.aio.AioRpcError as error:

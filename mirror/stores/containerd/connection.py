@@ -1,7 +1,7 @@
-"""Connections to a containerd, and the time that it is away.
+"""Connects to containerd without blocking the agent, and paces the retries while containerd is down.
 
-gRPC takes 12 MB and a tenth of a second of CPU to load. So a thread does it when containerd is first asked, while the
-agent answers already.
+Loading gRPC takes 12 MB and a tenth of a second of CPU. So a thread imports it on the first connection, while the agent
+already serves requests.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 2.0
-"""Pauses between tries to reach a containerd that is away: doubled each time, from the least to the most."""
+"""The pause between attempts to reach containerd starts at the minimum and doubles up to the maximum."""
 
 _log = logging.getLogger("mirror.stores.containerd.client")
 
 
 @asynccontextmanager
 async def connect(socket: Path) -> AsyncGenerator[Containerd, None]:
-    """A connection to the containerd that listens at `socket`; whether one does, the first call tells.
+    """Connect to the containerd at `socket`. If it is down, the first call fails.
 
-    Raises `UnavailableError` when no file descriptor is left to load gRPC with.
+    Raises `UnavailableError` if gRPC cannot be loaded, as when no file descriptor is left.
     """
     try:
         client = await in_thread_or_here(import_module, "mirror.stores.containerd.client")
@@ -43,7 +43,7 @@ async def connect(socket: Path) -> AsyncGenerator[Containerd, None]:
 
 
 class Absence:
-    """The time that a containerd is away: told once in the log, however many wait for it."""
+    """The backoff that all tasks share while containerd is down. It logs each outage once."""
 
     def __init__(self, socket: Path) -> None:
         self._socket = socket
@@ -57,7 +57,7 @@ class Absence:
         await asyncio.sleep(self._pause_s)
 
     def over(self) -> None:
-        """containerd answered; may be called also when it was never away."""
+        """Record that containerd answered, which resets the backoff."""
         if self._pause_s:
             _log.info("%s: containerd answers", self._socket)
         self._pause_s = 0.0

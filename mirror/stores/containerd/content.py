@@ -1,12 +1,12 @@
-"""A containerd content directory: opening what is in it, and following what comes and goes.
+"""Reads objects from containerd's content directory, and reports the ones that arrive or vanish.
 
     <directory>/blobs/<algorithm>/<hex>     complete, verified content, renamed into place, never written again
-    <directory>/ingest/...                  downloads under way; see `mirror.stores.containerd.ingests`
+    <directory>/ingest/...                  downloads in progress; see `mirror.stores.containerd.ingests`
 
-inotify tells of single files (IN_MOVED_TO, IN_DELETE). Whatever makes its picture doubtful (a directory that
-comes or goes, a queue that overflowed, a quiet `rescan_interval_s`) is answered in one way: watch anew, list
-everything, tell the difference. Watches are set before the listing, so nothing falls between the two. Where
-inotify is not to be had, listing again and again takes its place.
+inotify reports single files (IN_MOVED_TO, IN_DELETE). Events may have been missed when a directory is created or
+deleted, when the kernel's queue overflows, or after a quiet `rescan_interval_s`. The remedy is always the same: set new
+watches, list everything, and report the difference. The watches are set before the listing, so no change falls between
+the two. Without inotify, the directory is polled.
 """
 
 from __future__ import annotations
@@ -55,24 +55,25 @@ POLL_INTERVAL_S: Final = 1.0
 """How often the directory is listed while it cannot be watched. A listing of 10,000 files takes about 10 ms."""
 
 RESTART_PAUSE_S: Final = 0.02
-"""The least time between two listings, however fast directories come and go."""
+"""The minimum pause between two listings, however fast directories are created and deleted."""
 
 BATCH_EVENTS_MAX: Final = 4096
-"""Changes told at once; the kernel queues 16,384 by default."""
+"""The most changes in one batch. The kernel queues 16,384 events by default."""
 
 DATED_MIN: Final = 32_768
-"""So many new objects are told with the latest last, since not all may fit into the cluster's index. To find out when
-each of them came takes some microseconds."""
+"""With at least this many new objects, they are reported with the newest last, because not all may fit into the
+cluster's index. Reading each one's time takes some microseconds.
+"""
 
 SETTLED_NS: Final = 1_000_000_000
-"""A directory's time moves in steps of the kernel's clock, and two changes may fall into one."""
+"""The age from which a directory's mtime can be trusted. It moves in steps, so two changes can have the same mtime."""
 
 _CREATED = Mask.CREATE
 _ARRIVED = Mask.MOVED_TO
 _WRITTEN = Mask.CLOSE_WRITE
 _LEFT = Mask.DELETE | Mask.MOVED_FROM
 _DIRECTORY_ITSELF = Mask.DELETE_SELF | Mask.MOVE_SELF
-_DOUBTFUL = _DIRECTORY_ITSELF | Mask.Q_OVERFLOW | Mask.IGNORED | Mask.UNMOUNT | Mask.ISDIR
+_NEEDS_LISTING = _DIRECTORY_ITSELF | Mask.Q_OVERFLOW | Mask.IGNORED | Mask.UNMOUNT | Mask.ISDIR
 
 _log = logging.getLogger(__name__)
 
@@ -86,9 +87,9 @@ class ContentDirectory:
         self._warned = ""
         self._listed: dict[str, int] | None = None
         self.sizes: dict[Digest, int] = {}
-        """How many bytes objects have, as far as that is certain: containerd verifies what it commits."""
-        self._spoilt: dict[Digest, _State] = {}  # files that are not whole, as they were when that was found
-        self._doubted: dict[Digest, asyncio.Task[None]] = {}
+        """The sizes that are known to be right, because containerd verified the object when it committed it."""
+        self._damaged: dict[Digest, _State] = {}  # with their state when the damage was found
+        self._inspections: dict[Digest, asyncio.Task[None]] = {}
         self._quiet: asyncio.Timeout | None = None
         self._withdrew = False
         self._watched: _Watched | None = None
@@ -104,20 +105,26 @@ class ContentDirectory:
         self._list_again()
 
     def lacks(self, digest: Digest) -> bool:
-        """Whether it is known without a look at the disk that an object is not here: it was not told of, and the kernel
-        has nothing more to tell."""
+        """Whether an object is known to be absent without disk access: it was not reported, and no event is pending."""
         watched = self._watched
-        return watched is not None and digest not in watched.told and digest not in self._spoilt and watched.heard_all()
+        return (
+            watched is not None
+            and digest not in watched.reported
+            and digest not in self._damaged
+            and watched.is_drained()
+        )
 
     def has(self, digest: Digest) -> bool:
-        """Whether it is known in the same way that it is here."""
+        """Whether an object is known to be present without disk access: it was reported, and no event is pending."""
         watched = self._watched
-        return watched is not None and digest in watched.told and digest not in self._spoilt and watched.heard_all()
+        return (
+            watched is not None and digest in watched.reported and digest not in self._damaged and watched.is_drained()
+        )
 
     async def status(self, digest: Digest) -> os.stat_result:
         """An object's size and the time of its commit (`st_mtime`). Raises `NotFoundError`, `UnavailableError`."""
         self._refuse_lacking(digest)
-        with _failures_told(digest):
+        with _translating_errors(digest):
             return await in_thread(os.stat, self.file(digest))
 
     async def size(self, digest: Digest) -> int:
@@ -127,14 +134,14 @@ class ContentDirectory:
     missing_bytes = released.Method("pins.missing_bytes")
 
     async def read(self, digest: Digest, bytes_max: int) -> bytes:
-        """A small object, whole. Raises `NotFoundError` (also when it is larger), `UnavailableError`."""
+        """Read a small object. Raises `UnavailableError`, or `NotFoundError` if it is missing or too large."""
 
         def read() -> bytes:
             with self.file(digest).open("rb") as file:
                 return file.read(bytes_max + 1)
 
         self._refuse_lacking(digest)
-        with _failures_told(digest):
+        with _translating_errors(digest):
             data = await in_thread(read)
         if len(data) > bytes_max:
             raise NotFoundError(f"{digest} is larger than {bytes_max} bytes")
@@ -145,17 +152,19 @@ class ContentDirectory:
         return await in_thread(find_referring, self._path / "blobs", subject)
 
     async def open(self, digest: Digest) -> tuple[int, int]:
-        """A file descriptor, which is the caller's to close, and the size. Raises as `size` does."""
+        """Open an object. Returns a file descriptor, which the caller must close, and the size. Raises as
+        `size` does.
+        """
 
         def open_file() -> tuple[int, int]:
             descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             with closed_on_failure(descriptor):
                 return descriptor, os.fstat(descriptor).st_size
 
-        if digest in self._spoilt:
+        if digest in self._damaged:
             raise NotFoundError(f"containerd's file of {digest} is not whole")
         self._refuse_lacking(digest)
-        with _failures_told(digest):
+        with _translating_errors(digest):
             try:
                 return await open_in_thread(open_file)
             except OSError as error:
@@ -171,19 +180,19 @@ class ContentDirectory:
             raise NotFoundError(f"containerd does not have {digest}")
 
     def doubt(self, digest: Digest) -> None:
-        """A file could not be read, or may be too short: read all of it, and withdraw it if that is so."""
-        if digest not in self._doubted:
-            task = self._doubted[digest] = asyncio.create_task(self._inspect(digest))
-            task.add_done_callback(lambda _: self._doubted.pop(digest))
+        """Verify a file in the background after a read error or a suspicious size, and withdraw it if it is damaged."""
+        if digest not in self._inspections:
+            task = self._inspections[digest] = asyncio.create_task(self._inspect(digest))
+            task.add_done_callback(lambda _: self._inspections.pop(digest))
 
     def withdraw(self, digest: Digest, reason: str, state: _State | None = None) -> None:
-        """Take an object for gone until its file, looked at in this `state`, changes and then has the right bytes."""
-        if digest in self._spoilt:
+        """Treat an object as missing until its file differs from `state` and has the right bytes."""
+        if digest in self._damaged:
             return
         try:
-            self._spoilt[digest] = state or _state(self.file(digest))
+            self._damaged[digest] = state or _state(self.file(digest))
         except OSError:
-            return  # it is gone, which is told anyway
+            return  # the watch reports that it is gone
         _log.warning(
             "containerd's file of %s is damaged, so this node does not serve it: %s. Remove it with "
             "`ctr --namespace k8s.io content rm %s`, and pull its image again",
@@ -207,53 +216,55 @@ class ContentDirectory:
             else:
                 self.withdraw(digest, "it cannot be read, or has other bytes", state)
         except FileNotFoundError:
-            return  # it is gone, which is told anyway; one that comes now is another
+            return  # the watch reports that it is gone, and a new file is a new object
         except OSError as error:
             _log.warning("containerd's file of %s could not be read, and cannot be looked at now: %s", digest, error)
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """The whole listing (maybe empty), then every change. Never ends, and never raises."""
-        told: set[Digest] = set()
+        """Yield the whole listing, which may be empty, and then every change. Never ends, and never raises."""
+        reported: set[Digest] = set()
         self._listed = None
         first = True
         while True:
             async with AsyncExitStack() as stack:
                 inotify, trouble = self._watch(stack)
                 try:
-                    batch = await self._rescan(told)
+                    batch = await self._rescan(reported)
                 except OSError as error:
                     inotify, batch, trouble = None, [], _advice(error)
                 self._warn(trouble)
                 if batch or first:
                     yield batch
                     first = False
-                doubtful = inotify is None
+                needs_listing = inotify is None
                 stack.callback(setattr, self, "_watched", None)
-                while inotify is not None and not doubtful:
-                    self._watched = _Watched(inotify.fd, told)
-                    batch, doubtful = await self._next_changes(inotify, told)
-                    if doubtful:
+                while inotify is not None and not needs_listing:
+                    self._watched = _Watched(inotify.fd, reported)
+                    batch, needs_listing = await self._next_changes(inotify, reported)
+                    if needs_listing:
                         self._watched = None
                     if batch:
                         yield batch
             await asyncio.sleep(POLL_INTERVAL_S if inotify is None else RESTART_PAUSE_S)
 
     def file(self, digest: Digest) -> Path:
-        """Where an object is, if it is here."""
+        """The path of an object's file, which need not exist."""
         return self._path / "blobs" / digest.algorithm / digest.hex
 
     def _watch(self, stack: AsyncExitStack) -> tuple[Inotify | None, str]:
-        """Watch every directory that exists, outermost first; None and the reason when that is not possible."""
+        """Watch every directory that exists, outermost first. Returns None if that fails, and a warning if there is
+        one.
+        """
         mask = _CREATED | _ARRIVED | _LEFT | _DIRECTORY_ITSELF
         blobs = self._path / "blobs"
         try:
             inotify = Inotify(cache_size=256, sync_timeout=0)
             stack.push_async_callback(in_thread_or_here, inotify.close)  # the kernel takes 5 to 20 ms
             nearest = next(path for path in (self._path, *self._path.parents) if path.exists())
-            inotify.add_watch(nearest, mask)  # raises if it went just now; the rest may come and go
+            inotify.add_watch(nearest, mask)  # raises if it was just deleted; the others may be missing
             for directory in (*reversed(self._path.parents), self._path, blobs):
                 if directory.is_relative_to(nearest):
-                    with suppress(FileNotFoundError):  # the directory above it will tell when it comes
+                    with suppress(FileNotFoundError):  # its parent's watch reports its creation
                         inotify.add_watch(directory, mask)
             for algorithm in ALGORITHMS:
                 with suppress(FileNotFoundError):
@@ -261,37 +272,37 @@ class ContentDirectory:
         except OSError as error:
             return None, _advice(error)
         if nearest in {self._path, self._path.parent}:
-            # containerd 1.7 and later make it when they pull their first image; until then only their root is there.
+            # Some versions of containerd create the directory only at their first pull.
             return inotify, ""
         return inotify, f"{self._path.parent} does not exist (yet); is it mounted where the agent runs?"
 
-    async def _rescan(self, told: set[Digest]) -> list[StoreEvent]:
-        """List everything, bring `told` up to date, and return the difference. Raises `OSError`."""
-        return await in_thread(self._difference, told)
+    async def _rescan(self, reported: set[Digest]) -> list[StoreEvent]:
+        """List everything, bring `reported` up to date, and return the difference. Raises `OSError`."""
+        return await in_thread(self._difference, reported)
 
-    def _difference(self, told: set[Digest]) -> list[StoreEvent]:
-        """The same. Blocks, for a second and more when there are very many objects."""
+    def _difference(self, reported: set[Digest]) -> list[StoreEvent]:
+        """The blocking part of `_rescan`. It takes a second or more if there are very many objects."""
         changed_at = self._changed_at()
-        if changed_at == self._listed and changed_at is not None and not self._spoilt:
+        if changed_at == self._listed and changed_at is not None and not self._damaged:
             return []
         self._listed = changed_at
         listed = self._listing()
-        spoilt = {digest for digest in self._spoilt.copy() if digest.hex in listed[digest.algorithm]}
-        spoilt = {digest for digest in spoilt if not self._is_mended(digest)}
-        gone = sorted(digest for digest in told if digest.hex not in listed[digest.algorithm] or digest in spoilt)
-        told.difference_update(gone)
-        known = {digest.hex for digest in chain(told, spoilt)}
+        damaged = {digest for digest in self._damaged.copy() if digest.hex in listed[digest.algorithm]}
+        damaged = {digest for digest in damaged if not self._is_repaired(digest)}
+        gone = sorted(digest for digest in reported if digest.hex not in listed[digest.algorithm] or digest in damaged)
+        reported.difference_update(gone)
+        known = {digest.hex for digest in chain(reported, damaged)}
         names = [(algorithm, name) for algorithm, found in listed.items() for name in found - known]
         batch: list[StoreEvent] = [ContentRemoved(digest) for digest in gone]
         with without_collections() if len(names) >= DATED_MIN else nullcontext():
             new = [Digest(*name) for name in names]
             ordered = sorted(new, key=str) if len(new) < DATED_MIN else latest_last(self._path / "blobs", new)
             batch += map(ContentAdded, ordered)
-            told.update(new)
+            reported.update(new)
         return batch
 
     def _changed_at(self) -> dict[str, int] | None:
-        """When something last came to or went from each directory; None when that is too fresh to tell of the next."""
+        """The mtime of each algorithm's directory; None if one is so recent that the next change might not alter it."""
         changed_at = {}
         for algorithm in ALGORITHMS:
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -302,24 +313,24 @@ class ContentDirectory:
     def _listing(self) -> dict[str, set[str]]:
         return {algorithm: names_in(self._path / "blobs" / algorithm) for algorithm in ALGORITHMS}
 
-    def _is_mended(self, digest: Digest) -> bool:
-        """Whether a file that was not whole was changed, and is now."""
-        file, before = self.file(digest), self._spoilt[digest]
+    def _is_repaired(self, digest: Digest) -> bool:
+        """Whether a damaged file has changed and now has the right bytes."""
+        file, before = self.file(digest), self._damaged[digest]
         with suppress(OSError):
             state = _state(file)
             if state != before and is_whole(file, digest):
-                del self._spoilt[digest]
+                del self._damaged[digest]
                 self.sizes[digest] = state.size
                 return True
-            self._spoilt[digest] = state
+            self._damaged[digest] = state
         return False
 
-    async def _next_changes(self, inotify: Inotify, told: set[Digest]) -> tuple[list[StoreEvent], bool]:
-        """Wait for changes; returns them, and whether the picture became doubtful."""
+    async def _next_changes(self, inotify: Inotify, reported: set[Digest]) -> tuple[list[StoreEvent], bool]:
+        """Wait for changes. Returns them, and whether a new listing is needed."""
         batch: list[StoreEvent] = []
         if self._withdrew:
             self._withdrew = False
-            return batch, True  # the next listing tells that it is gone
+            return batch, True  # the next listing reports that it is gone
         try:
             async with asyncio.timeout(self._rescan_interval_s) as self._quiet:
                 event: Event | None = await inotify.get()
@@ -328,36 +339,36 @@ class ContentDirectory:
         finally:
             self._quiet = None
         while event is not None:
-            if event.mask & _DOUBTFUL:
+            if event.mask & _NEEDS_LISTING:
                 return batch, True
             path = event.path
             digest = digest_of(path.parent.name, path.name) if path is not None else None
-            if digest is not None and event.mask & _WRITTEN:  # in place, as containerd never does
-                if digest in self._spoilt:
+            if digest is not None and event.mask & _WRITTEN:  # containerd never writes in place
+                if digest in self._damaged:
                     return batch, True
                 self.doubt(digest)
-            elif digest is not None and event.mask & _ARRIVED and digest not in told:
-                self._spoilt.pop(digest, None)
+            elif digest is not None and event.mask & _ARRIVED and digest not in reported:
+                self._damaged.pop(digest, None)
                 with suppress(OSError):
                     self.sizes[digest] = self.file(digest).stat().st_size
-                told.add(digest)
+                reported.add(digest)
                 batch.append(ContentAdded(digest))
-            elif digest is not None and event.mask & _LEFT and digest in told:
-                told.remove(digest)
+            elif digest is not None and event.mask & _LEFT and digest in reported:
+                reported.remove(digest)
                 self.sizes.pop(digest, None)
                 batch.append(ContentRemoved(digest))
             event = inotify.sync_get() if len(batch) < BATCH_EVENTS_MAX else None
         return batch, False
 
     def _warn(self, trouble: str) -> None:
-        """Say once what is wrong (nothing, when it is empty); the same again only after a change."""
+        """Log a problem unless it is the same as last time. An empty text means that there is none."""
         if trouble and trouble != self._warned:
             _log.warning("containerd's content: %s", trouble)
         self._warned = trouble
 
 
 def _advice(error: OSError) -> str:
-    """What is wrong, and what helps."""
+    """A message for an error, with the remedy if one is known."""
     if error.errno in {errno.ENOSPC, errno.EMFILE, errno.ENFILE}:
         return (
             f"no inotify watch or file descriptor is left ({error}), so it is listed every {POLL_INTERVAL_S:g} s; "
@@ -372,18 +383,18 @@ _NO_BYTES: Final = struct.pack("i", 0)
 
 
 class _Watched(NamedTuple):
-    """What was told, and the descriptor on which the kernel tells of changes."""
+    """The inotify descriptor, and the objects that have been reported."""
 
     events: int
-    told: set[Digest]
+    reported: set[Digest]
 
-    def heard_all(self) -> bool:
-        """Whether the kernel has nothing more to tell."""
+    def is_drained(self) -> bool:
+        """Whether the kernel has no pending events."""
         return ioctl(self.events, FIONREAD, _NO_BYTES) == _NO_BYTES
 
 
 class _State(NamedTuple):
-    """What tells that a file was changed."""
+    """The attributes that show whether a file has changed."""
 
     inode: int
     size: int
@@ -396,7 +407,7 @@ def _state(file: Path) -> _State:
 
 
 @contextmanager
-def _failures_told(digest: Digest) -> Iterator[None]:
+def _translating_errors(digest: Digest) -> Iterator[None]:
     try:
         yield
     except (FileNotFoundError, NotADirectoryError) as error:

@@ -1,7 +1,7 @@
-"""A runtime's images and containers, asked for as a kubelet does (CRI): what is there, what is in use, and pulls.
+"""A client for the kubelet's API of a runtime (CRI). It lists images, containers and pods, and pulls images.
 
-It loads gRPC, so agents import it when they need it. Every failure is an `UnavailableError`, but that of a pull, which
-is a `PullError`.
+It loads gRPC, so agents import it only when they need it. A failed pull raises `PullError`, and every other failure
+`UnavailableError`.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
 Reply = TypeVar("Reply", bound="Message")
 
 ANSWER_S_MAX: Final = 10.0
-"""How long an answer may take that is no pull."""
+"""The timeout of every call except a pull."""
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class PullError(Exception):
-    """A pull failed; says why in the runtime's words. `is_missing`: it says that there is no such thing."""
+    """A pull failed, with the runtime's message. `is_missing` means that the runtime reported "not found"."""
 
     def __init__(self, message: str, *, is_missing: bool = False) -> None:
         super().__init__(message)
@@ -53,9 +53,9 @@ class PullError(Exception):
 
 
 class Image(NamedTuple):
-    """An image that is there. `id` is the digest of its configuration, by which containers name it.
+    """An image on this node. `id` is the digest of its config, by which containers refer to it.
 
-    `tags` are like `docker.io/library/nginx:1.27`, `digests` like `docker.io/library/nginx@sha256:...`.
+    `tags` look like `docker.io/library/nginx:1.27`, and `digests` like `docker.io/library/nginx@sha256:...`.
     """
 
     id: str
@@ -64,10 +64,10 @@ class Image(NamedTuple):
 
 
 class Container(NamedTuple):
-    """A container, whether it runs or has ended: both keep a kubelet from deleting the image.
+    """A running or exited container. Both keep a kubelet from deleting the image.
 
-    `names` are what its pod and its kubelet call the image, which may be the ID again. `pod` is the pod's ID.
-    `restarts` is how many containers it had before in this one's place.
+    `names` are the image's names in the pod's spec and in the kubelet's request; either may be the image ID. `pod` is
+    the pod's ID, and `restarts` is the container's restart count.
     """
 
     id: str
@@ -78,7 +78,7 @@ class Container(NamedTuple):
 
 
 class Cri:
-    """One connection to a runtime. Made by `connect`."""
+    """A connection to a runtime. Create it with `connect`."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._channel = channel
@@ -86,17 +86,17 @@ class Cri:
     async def has(self, image: str) -> bool:
         """Whether a kubelet finds an image under this name, so that a pod starts without a pull."""
         request = ImageStatusRequest(image=ImageSpec(image=image))
-        answer = await self._ask("ImageService/ImageStatus", request, ImageStatusResponse)
+        answer = await self._call("ImageService/ImageStatus", request, ImageStatusResponse)
         return answer.HasField("image")
 
     async def images(self) -> list[Image]:
         """All images."""
-        answer = await self._ask("ImageService/ListImages", ListImagesRequest(), ListImagesResponse)
+        answer = await self._call("ImageService/ListImages", ListImagesRequest(), ListImagesResponse)
         return [Image(each.id, tuple(each.repo_tags), tuple(each.repo_digests)) for each in answer.images]
 
     async def containers(self) -> list[Container]:
-        """All containers of pods, those that ended too."""
-        answer = await self._ask("RuntimeService/ListContainers", ListContainersRequest(), ListContainersResponse)
+        """All containers of pods, including those that have exited."""
+        answer = await self._call("RuntimeService/ListContainers", ListContainersRequest(), ListContainersResponse)
         return [
             Container(
                 each.id,
@@ -109,15 +109,15 @@ class Cri:
         ]
 
     async def pods(self) -> dict[str, int]:
-        """When each pod was made, by its ID; in nanoseconds of Unix time."""
-        answer = await self._ask("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
+        """The creation time of each pod by its ID, in nanoseconds of Unix time."""
+        answer = await self._call("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
         return {each.id: each.created_at for each in answer.items}
 
     async def pull(self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None) -> None:
-        """Pull and unpack an image, with a name and password if there are any. Raises `PullError`, or
-        `UnavailableError` if the runtime goes away meanwhile or has no CRI plugin.
+        """Pull and unpack an image. `login` is a user name and a password.
 
-        If this is cancelled, so is the pull, and what has come stays for as long as the `lease` does, if any.
+        Raises `PullError`, or `UnavailableError` if the runtime stops or has no CRI plugin. Cancelling the call cancels
+        the pull. The data so far then stays as long as the `lease`, if one is named.
         """
         request = PullImageRequest(image=ImageSpec(image=image))
         if login:
@@ -132,7 +132,7 @@ class Cri:
                 raise NoCriError("containerd runs without its CRI plugin") from error
             raise PullError(in_words(error), is_missing=error.code() is grpc.StatusCode.NOT_FOUND) from error
 
-    async def _ask(self, method: str, request: Message, answer: type[Reply]) -> Reply:
+    async def _call(self, method: str, request: Message, answer: type[Reply]) -> Reply:
         try:
             reply: Reply = await self._method(method, request, answer)(request, timeout=ANSWER_S_MAX)
         except grpc.aio.AioRpcError as error:
@@ -151,7 +151,7 @@ class Cri:
 
 @asynccontextmanager
 async def connect(socket: Path) -> AsyncGenerator[Cri]:
-    """A connection to the runtime that listens at `socket`; whether one does, the first call tells."""
+    """Connect to the runtime at `socket`. If it is down, the first call fails."""
     options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
         yield Cri(channel)

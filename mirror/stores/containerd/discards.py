@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.content import ContentDirectory
 
 RECENT_S: Final = 3600.0
-"""How long after its arrival an object is remembered: a pull with its unpacking may take as long."""
+"""How long a new object is remembered. A pull and its unpacking may take this long."""
 
 RECOVERY_S: Final = 120.0
 """The node keeps layers again when a later pull has lost none for this long."""
@@ -39,10 +39,10 @@ SETTLE_S: Final = 5.0
 """How long a garbage collection may take to delete the manifest too, if it does."""
 
 MANIFEST_BYTES_MAX: Final = 64 * 1024
-"""What is larger is not looked at: a manifest of 100 layers has 20 kB."""
+"""Larger objects are not read as manifests. A manifest of 100 layers has 20 kB."""
 
 VANISHED_MAX: Final = 1000
-"""How many vanished objects are remembered until they are looked at; more would say nothing new."""
+"""The most vanished objects that wait for a check. More would not change the result."""
 
 _MANIFESTS: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
 _CONFIG_LABEL: Final = "containerd.io/gc.ref.content.config"
@@ -71,7 +71,7 @@ class Discards:
         return self._reason if time.monotonic() < self._recovered_at else ""
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Take note of what arrived and what vanished; the listing at the start is no arrival."""
+        """Record the objects that arrived or vanished. Do not pass the initial listing."""
         now = time.monotonic()
         while now - next(iter(self._arrived.values()), now) > RECENT_S:
             self._arrived.popitem(last=False)

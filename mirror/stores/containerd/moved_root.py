@@ -52,7 +52,7 @@ class RootWatch:
         return [name for name, digest in self._missing.items() if self._content.lacks(digest)][:IMAGES_NAMED_MAX]
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Take note of new tags and of deleted content."""
+        """Record new tags and deleted content."""
         for event in batch:
             if isinstance(event, TagSet | TagRemoved):
                 name = f"{event.repository}:{event.tag}"

@@ -1,10 +1,10 @@
-"""The tags that a containerd knows, from its image records.
+"""Follows containerd's image records, to know which manifest each tag resolves to on this node.
 
-A record is named like `docker.io/library/nginx:1.27`; those with a digest in their name (`...@sha256:...`, and
-`sha256:...`, which the CRI plugin makes beside them) say nothing new and are passed over. An event names the record
-that changed, and only that one is read again. A listing at intervals makes up for any event that was missed.
+A record has a name such as `docker.io/library/nginx:1.27`. The CRI plugin also creates records named by digest
+(`...@sha256:...` and `sha256:...`), which are ignored. After an event, only the record that changed is read again. A
+periodic listing makes up for missed events.
 
-While containerd is away the last known names stay: the content they mean is still on the disk.
+While containerd is down, the last known tags stay, because their content is still on the disk.
 """
 
 from __future__ import annotations
@@ -32,26 +32,28 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.connection import Absence
 
 SETTLE_S: Final = 1.0
-"""After subscribing, when to list again: containerd does not tell from when on it sends events."""
+"""The delay of a second listing after subscribing. containerd does not confirm when a subscription takes effect."""
 
 if not TYPE_CHECKING:  # names of the first release
     __getattr__ = released.names_of(__name__)
 
 SOURCE_LABEL: Final = "containerd.io/distribution.source."
-"""On what it pulled, containerd (1.3 and later) notes the registry in a label's name, the repositories in its value."""
+"""The prefix of the label with which containerd 1.3 and later mark pulled content. The label's name ends with the
+registry, and its value lists the repositories.
+"""
 
 GATHER_S: Final = 0.05
-"""How long events are gathered before their records are read: one pull makes four within 10 ms."""
+"""How long events are collected before their records are read. One pull causes four within 10 ms."""
 
 STEP_RECORDS: Final = 128
-"""Records of a listing that are compared in one turn of the event loop."""
+"""The number of records to process before yielding to the event loop."""
 
 
 Meanings = dict[TagName, TagRecord]
 
 
 class ImageNames:
-    """The names in some namespaces of the containerd behind a socket, kept up to date by `changes`."""
+    """The tags in some namespaces of a containerd. They are kept up to date while `changes` is iterated."""
 
     def __init__(self, socket: Path, namespaces: Sequence[str], reconcile_interval_s: float, absence: Absence) -> None:
         self._socket = socket
@@ -62,15 +64,15 @@ class ImageNames:
         self._records: dict[TagName, dict[str, TagRecord]] = {}  # `index.docker.io/...` is a second name of a tag
         self._versions: dict[str, int] = {}  # by name, a hash of the records in all namespaces
         self.answering_since: float | None = None
-        """Since when containerd answers (`time.monotonic`); None while it is away."""
+        """Since when containerd has been answering (`time.monotonic`); None while it is down."""
 
     def digest(self, repository: Repository, tag: Tag) -> Digest | None:
-        """What a tag meant when containerd was last listed."""
-        meaning = self._known.get((repository, tag))
-        return None if meaning is None else meaning.digest
+        """The digest that a tag last resolved to in containerd; None for an unknown tag."""
+        record = self._known.get((repository, tag))
+        return None if record is None else record.digest
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """All names (none when containerd is away), then every change. Never ends, and never raises."""
+        """Yield all tags (none if containerd is down), and then every change. Never ends, and never raises."""
         first = True
         while True:
             try:
@@ -89,9 +91,9 @@ class ImageNames:
                 await self._absence.wait(reason)
 
     async def _follow(self, containerd: Containerd) -> AsyncGenerator[list[StoreEvent], None]:
-        """What changed: now, after events, and at intervals. Raises `UnavailableError`."""
+        """Yield the changes now, after events, and periodically. Raises `UnavailableError`."""
         changed, names = asyncio.Event(), set[str]()
-        events = asyncio.create_task(self._note_events(containerd, names, changed))
+        events = asyncio.create_task(self._collect_events(containerd, names, changed))
         events.add_done_callback(lambda _: changed.set())
         intervals_s = chain([SETTLE_S], repeat(self._reconcile_interval_s))
         list_at = 0.0
@@ -114,7 +116,7 @@ class ImageNames:
             events.cancel()
             await asyncio.gather(events, return_exceptions=True)
 
-    async def _note_events(self, containerd: Containerd, names: set[str], changed: asyncio.Event) -> None:
+    async def _collect_events(self, containerd: Containerd, names: set[str], changed: asyncio.Event) -> None:
         async with aclosing(containerd.events("images", self._namespaces)) as events:
             async for each in events:
                 if _may_be_tag(name := each.event.value.name):
@@ -125,7 +127,7 @@ class ImageNames:
         return [image for each in self._namespaces if (image := await containerd.image(each, name)) is not None]
 
     async def _list(self, containerd: Containerd) -> dict[str, list[Image]]:
-        """The records by name; none for the names that are gone."""
+        """The records by name, with an empty list for each name that is gone."""
         records: dict[str, list[Image]] = {name: [] for name in self._versions}
         for namespace in self._namespaces:
             for number, image in enumerate(await containerd.images(namespace), 1):
@@ -136,7 +138,7 @@ class ImageNames:
         return records
 
     async def _update(self, records: Mapping[str, Sequence[Image]]) -> list[StoreEvent]:
-        """Take in what all namespaces have under some names."""
+        """Apply the records that all namespaces have under some names, and return the changes."""
         batch: list[StoreEvent] = []
         for number, (name, images) in enumerate(records.items(), 1):
             version = hash(tuple((each.target.digest, each.updated_at.seconds) for each in images))
@@ -166,23 +168,23 @@ class ImageNames:
 
 
 def meanings(images: Iterable[Image]) -> Meanings:
-    """What each tag means. Of records that disagree (of two namespaces) the last one written wins."""
+    """The digest of each tag. If the records of two namespaces disagree, the one written last takes precedence."""
     known: Meanings = {}
     for image in images:
         name = _parse(image.name)
         if name is None:
             continue
         try:
-            meaning = TagRecord(Digest.parse(image.target.digest), image.updated_at.seconds)
+            record = TagRecord(Digest.parse(image.target.digest), image.updated_at.seconds)
         except InvalidReferenceError:
             continue
-        if name not in known or known[name].at < meaning.at:
-            known[name] = meaning
+        if name not in known or known[name].at < record.at:
+            known[name] = record
     return known
 
 
 def read_sources(labels: Mapping[str, str]) -> Iterator[Repository]:
-    """The repositories that the labels of an object say it was pulled from: one label for each registry."""
+    """The repositories from which an object was pulled, according to its labels."""
     for label, value in labels.items():
         registry = label.removeprefix(SOURCE_LABEL)
         if registry != label:

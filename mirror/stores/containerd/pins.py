@@ -57,7 +57,7 @@ FREE_SHARE_MIN: Final = 0.153
 because the agent can delete pins at any time."""
 
 NEWEST: Final = Share(5)
-"""The pins that stay up to that limit. This much fits between two image garbage collections."""
+"""The newest pins, which need not leave `HEADROOM`. This much fits between two image garbage collections."""
 
 HEADROOM: Final = Share(2)
 """The space that older pins leave for pushed images and the spool."""
@@ -68,7 +68,7 @@ IMAGE_GC_MARGIN_PERCENT: Final = 1.3
 """How far pins stay below that threshold. The kubelet rounds the disk's usage up, so it acts just above 84 %."""
 
 SPACE_INTERVAL_S: Final = 1.0
-"""How often the disk is measured. A kubelet does so every ten seconds, and the agent has to be first."""
+"""How often the disk is measured. A kubelet does so every ten seconds, and the agent must react first."""
 
 FRESH_S: Final = 600.0
 """How long after its pull a layer is fresh: long enough for a rollout, and for a kubelet to delete unused images, which
@@ -78,7 +78,7 @@ _log = logging.getLogger(__name__)
 
 
 class Pins:
-    """The content that is held in the lease of each namespace. `note` says what happens; `keep` does the work."""
+    """Pins new objects in the lease of each namespace. Pass the store's events to `note`, and run `keep` as a task."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class Pins:
         self._full = ""
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
         self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
-        self._news: deque[StoreEvent] = deque()
+        self._events: deque[StoreEvent] = deque()
         self._woken = asyncio.Event()
 
     @property
@@ -111,14 +111,14 @@ class Pins:
         return self._full or self._discards.reason
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Take note of what arrived and what vanished, in order; the listing at the start is no arrival."""
+        """Queue the objects that arrived or vanished. Do not pass the initial listing."""
         self._discards.note(batch)
-        self._news.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
-        if self._news:
+        self._events.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
+        if self._events:
             self._woken.set()
 
     async def keep(self) -> NoReturn:
-        """Hold what is to be held, until cancelled. Waits for a containerd that is away."""
+        """Keep the leases up to date until cancelled. Retries while containerd is down."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._discards.run())
             await self._stay_connected()
@@ -126,7 +126,7 @@ class Pins:
     async def _stay_connected(self) -> NoReturn:
         await self._make_space()
         while True:
-            await self._reckon()
+            await self._apply_events()
             try:
                 async with connect(self._socket) as containerd:
                     await self._hold(containerd)
@@ -134,10 +134,10 @@ class Pins:
                 await self._absence.wait(reason)
 
     async def _hold(self, containerd: Containerd) -> NoReturn:
-        """Count what the leases hold already, then make and keep them equal to the bookkeeping.
+        """Adopt what the leases already hold, and then keep them equal to the wanted pins.
 
-        What is listed and gone, or too old, is thereby released, whether an earlier run left it or a call failed.
-        Raises `UnavailableError`, after which to start over.
+        This also releases objects that are gone or too old, which an earlier run or a failed call left behind. Raises
+        `UnavailableError`; the caller then starts over.
         """
         leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
         held = {digest for lease in leases for digest in await lease.open()}
@@ -147,7 +147,7 @@ class Pins:
         freed = False
         while True:
             self._woken.clear()
-            await self._reckon()
+            await self._apply_events()
             freed = freed or await self._make_space()  # the disk shows a release only after the collection
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
@@ -161,7 +161,7 @@ class Pins:
                     await self._woken.wait()
 
     async def _make_space(self) -> bool:
-        """Count out the oldest pins that the disk has no space for; whether there were any."""
+        """Drop the oldest pins for which the disk has no space, and return whether there were any."""
         try:
             disk = await in_thread(Disk.of, self._content.path)
         except OSError:
@@ -201,12 +201,12 @@ class Pins:
         for digest in list(self._dropped)[:-VANISHED_MAX]:
             del self._dropped[digest]
 
-    async def _reckon(self) -> None:
-        """Bring the bookkeeping up to date, without containerd."""
-        while self._news:
-            match self._news.popleft():
+    async def _apply_events(self) -> None:
+        """Apply the queued events to the wanted pins. This does not need containerd."""
+        while self._events:
+            match self._events.popleft():
                 case ContentAdded(digest):
-                    with suppress(UnavailableError):  # what the disk will not even tell of cannot be served either
+                    with suppress(UnavailableError):  # an unreadable file cannot be served either
                         if pin := await self._pin(digest):
                             self._add(pin)
                 case ContentRemoved(digest):
@@ -223,7 +223,7 @@ class Pins:
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """An object that may be held: its size in bytes, and when it was committed in seconds of Unix time."""
+    """An object to pin, with its size in bytes and the time of its commit in seconds of Unix time."""
 
     digest: Digest
     size: int
@@ -231,14 +231,14 @@ class Pin:
 
 
 class Newest:
-    """The newest objects whose sizes together are at most `bytes_max`; an object larger than that is none of them."""
+    """The newest objects that together fit into `bytes_max`. A single larger object is left out."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self._pins: dict[Digest, Pin] = {}
 
     def digests(self) -> set[Digest]:
-        """The objects."""
+        """The pinned objects."""
         return set(self._pins)
 
     def in_order(self) -> list[Digest]:
@@ -246,11 +246,11 @@ class Newest:
         return list(self._pins)
 
     def size(self) -> int:
-        """Their bytes together."""
+        """Their total size in bytes."""
         return _size(self._pins.values())
 
     def add(self, pins: Iterable[Pin]) -> list[Pin]:
-        """Count objects in, in any order. Returns those that are too large, and the oldest that no longer fit."""
+        """Add objects, in any order. Returns those that are too large, and the oldest that no longer fit."""
         pins = list(pins)
         self._pins.update({pin.digest: pin for pin in pins if pin.size <= self.bytes_max})
         return [pin for pin in pins if pin.size > self.bytes_max] + self.pop_oldest(self.size() - self.bytes_max)
@@ -273,11 +273,11 @@ class Newest:
     discard_oldest = released.Method("pins.discard_oldest")
 
     def discard(self, digest: Digest) -> None:
-        """Count an object out, if it is counted."""
+        """Remove an object, if it is pinned."""
         self._pins.pop(digest, None)
 
     def check(self) -> None:
-        """Raise `AssertionError` when the limit is passed."""
+        """Raise `AssertionError` if the limit is exceeded."""
         assert self.size() <= self.bytes_max
 
 

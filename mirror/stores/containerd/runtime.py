@@ -1,4 +1,4 @@
-"""What is asked of the runtime as a whole, and not of its store: its version, and a pull such as a kubelet's."""
+"""Asks the container runtime for its version, and has it pull an image as a kubelet would."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
 VERSION_S_MAX: Final = 5.0
 PULL_S_MAX: Final = 30.0
-"""A registry that does not exist takes its time where the DNS does not answer."""
+"""The timeout of a test pull. Its registry does not exist, and the lookup is slow if the DNS does not answer."""
 
 
 class NoCriError(UnavailableError):
-    """There is no CRI plugin: the runtime serves no kubelet."""
+    """The runtime has no CRI plugin, so a kubelet cannot use it."""
 
 
 class Runtime:
-    """One connection to a runtime. Made by `open_runtime`."""
+    """A connection to a runtime. Create it with `open_runtime`."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._version = channel.unary_unary(
@@ -49,16 +49,16 @@ class Runtime:
         )
 
     async def version(self) -> str:
-        """What it says it is, such as `1.7.24~ds1` or `v2.4.2`. Raises `UnavailableError`."""
+        """The runtime's version, such as `1.7.24~ds1` or `v2.4.2`. Raises `UnavailableError`."""
         answer: VersionResponse = await _call(self._version, Empty(), VERSION_S_MAX)
         return answer.version
 
     async def check_pods(self) -> None:
-        """Return if it serves a kubelet. Raises `NoCriError` if it does not, and else `UnavailableError`."""
+        """Check that a kubelet can use the runtime. Raises `NoCriError`, or `UnavailableError` if it is down."""
         await _call(self._disk_use, Empty(), VERSION_S_MAX)
 
     async def try_pull(self, image: str) -> bool:
-        """Pull an image, without credentials; whether that went well. Raises `NoCriError`."""
+        """Pull an image without credentials, and return whether that worked. Raises `NoCriError`."""
         try:
             await _call(self._pull, PullImageRequest(image=ImageSpec(image=image)), PULL_S_MAX)
         except NoCriError:
@@ -78,14 +78,14 @@ async def ask_version(socket: Path) -> tuple[int, ...]:
 
 
 def version_number(text: str) -> tuple[int, ...]:
-    """`v2.4.2` or `1.7.24~ds1` in numbers; empty when it is something else."""
+    """Parse a version such as `v2.4.2` or `1.7.24~ds1`; empty if the text is none."""
     match = re.match(r"v?(\d{1,4})\.(\d{1,4})\.(\d{1,4})", text)
     return tuple(map(int, match.groups())) if match else ()
 
 
 @asynccontextmanager
 async def open_runtime(socket: Path) -> AsyncGenerator[Runtime]:
-    """A connection to the runtime that listens at `socket`; whether one does, the first call tells."""
+    """Connect to the runtime at `socket`. If it is down, the first call fails."""
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
         yield Runtime(channel)

@@ -1,4 +1,4 @@
-"""The store made of a containerd's content directory and image records. See the package's docstring."""
+"""The `Store` that reads containerd's content directory and image records. The package's docstring describes it."""
 
 from __future__ import annotations
 
@@ -36,32 +36,35 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ContainerdSettings:
-    """Which containerd, and what of it."""
+    """The settings of a `ContainerdStore`."""
 
     socket: Path = Path("/run/containerd/containerd.sock")
     """Where containerd listens, as the agent sees it."""
 
     namespaces: tuple[str, ...] = ("k8s.io",)
-    """The containerd namespaces whose image names are shown. Content is shown from all: its digest is its name."""
+    """The namespaces whose tags are shared. Content is shared from all namespaces, because its digest identifies it."""
 
     content_dir: Path | None = None
-    """The directory that holds containerd's `blobs`, where the agent sees it at another place than containerd
-    (mounted elsewhere in a container). None: where containerd says it is."""
+    """The directory that contains containerd's `blobs`, if the agent sees it at another path than containerd does, as
+    in a container. None uses the path that containerd reports.
+    """
 
     reconcile_interval_s: float = 60.0
-    """How often names and content are listed although nothing was told. It bounds how long a missed event is
-    missed; less costs a listing of all image records and of the content directory each time."""
+    """How often tags and content are listed even without an event, which limits how long a missed event goes unnoticed.
+    Each time costs a listing of all image records and of the content directory.
+    """
 
     pin_bytes_max: int | Share = 0
-    """How many bytes of what arrives are kept although containerd would throw them away; 0 pins nothing, and
-    releases what an earlier run pinned. More costs disk, also for images that were removed."""
+    """The space for new content that containerd would otherwise discard. It also keeps layers of removed images on the
+    disk. 0 pins nothing, and releases what an earlier run pinned.
+    """
 
     image_gc_percent: int = IMAGE_GC_PERCENT
     """The disk usage at which the kubelet deletes unused images. Pins are released before it; 100 means never."""
 
 
 class ContainerdStore:
-    """What a node's containerd has. Knows content and names only while `watch` runs; opens nothing but files."""
+    """The content and tags of this node's containerd. They are known only while `watch` runs."""
 
     def __init__(self, settings: ContainerdSettings, guard: DiskGuard | None = None) -> None:
         self._guard = guard
@@ -73,7 +76,7 @@ class ContainerdStore:
         self._pins: Pins | Unpinned | None = None
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Which object is meant. Raises `NotFoundError`, or `UnavailableError` when the disk fails."""
+        """Describe an object. Raises `NotFoundError`, or `UnavailableError` if the disk fails."""
         digest = self._digest(request)
         if request.kind is Kind.BLOB:
             size = await self._content.size(digest)
@@ -83,7 +86,7 @@ class ContainerdStore:
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Open an object. Raises as `resolve` does, and `CorruptError` for a manifest that the disk spoiled."""
+        """Open an object. Raises the errors of `resolve`, and `CorruptError` for a damaged manifest."""
         digest = self._digest(request)
         if request.kind is Kind.MANIFEST:
             descriptor, data = await self._manifest(digest)
@@ -97,10 +100,10 @@ class ContainerdStore:
     at_hand = released.Method("cached_objects.containerd_at_hand")
 
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """Content and tags, then every change, as `Store.watch` promises.
+        """Yield all content and tags, and then every change, as `Store.watch` specifies.
 
-        Nothing is told before the content directory is known: without `content_dir` that waits for containerd's
-        first answer. The tags of a containerd that is away are missing from the first batch, and come later.
+        The first batch needs the content directory, so without `content_dir` it waits for containerd's first answer. If
+        containerd is down, its tags are missing from the first batch and follow later.
         """
         directory = ContentDirectory(
             self._settings.content_dir or await ask_directory(self._settings.socket, self._absence),
@@ -133,16 +136,16 @@ class ContainerdStore:
 
     @property
     def keeps(self) -> bool:
-        """False: what containerd pulls it keeps itself."""
+        """False: containerd stores what it pulls, so this store writes nothing."""
         return False
 
     @property
     def answering_since(self) -> float | None:
-        """Since when containerd answers; None while it is away."""
+        """Since when containerd has been answering; None while it is down."""
         return self._names.answering_since
 
     async def ingest(self, request: Request, size: int) -> Ingest | None:
-        """None: what containerd pulls it keeps itself."""
+        """Return None: containerd stores what it pulls."""
         return None
 
     def find_ingest(self, digest: Digest) -> Path | None:
@@ -150,9 +153,10 @@ class ContainerdStore:
         return find_ingest(self._directory.path, digest) if self._directory else None
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
-        """The repositories from which containerd pulled an object, as it noted itself in some of the namespaces.
+        """The repositories from which containerd pulled an object, according to its labels in the shared namespaces.
 
-        It labels what it pulls within milliseconds, and what was imported never. Raises `UnavailableError`.
+        containerd labels pulled content within milliseconds, and never labels imported content. Raises
+        `UnavailableError`.
         """
         async with connect(self._settings.socket) as containerd:
             found = [await containerd.content_labels(each, digest) for each in self._settings.namespaces]
@@ -163,7 +167,7 @@ class ContainerdStore:
         return await self._content.referring(subject)
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Nothing: tags are containerd's image records."""
+        """Do nothing: the tags are containerd's image records."""
 
     async def read_notes(self) -> dict[Digest, list[str]]:
         """The notes in the labels of manifests. Raises `UnavailableError`."""
@@ -194,7 +198,7 @@ class ContainerdStore:
         return self._directory
 
     def _digest(self, request: Request) -> Digest:
-        """The digest that a request is about, through the image records when it names a tag."""
+        """The requested digest. A tag is looked up in the image records."""
         if isinstance(request.reference, Digest):
             return request.reference
         digest = self._names.digest(request.repository, request.reference)
@@ -203,7 +207,9 @@ class ContainerdStore:
         return digest
 
     async def _check_size(self, digest: Digest, size: int, listed: int | None) -> None:
-        """Raise `NotFoundError` when a file is not as long as its object; `listed` is what a manifest says."""
+        """Raise `NotFoundError` if a file is not as long as its object. `listed` is the size in a manifest, if
+        known.
+        """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:
             self._content.sizes[digest] = known
@@ -217,7 +223,7 @@ class ContainerdStore:
         raise NotFoundError(f"containerd has {size} bytes of {digest}, which is not all of it")
 
     async def _committed_size(self, digest: Digest) -> int | None:
-        """The size that containerd noted; None when it does not say."""
+        """The size that containerd recorded at the commit; None if it is not available."""
         if self._names.answering_since is None:
             return None
         with suppress(UnavailableError):
@@ -228,7 +234,7 @@ class ContainerdStore:
         return None
 
     async def _manifest(self, digest: Digest) -> tuple[Descriptor, bytes]:
-        """A manifest with its bytes, which are verified: they are few, and a power cut can leave an empty file."""
+        """Read and verify a manifest. That is cheap, and a power cut can leave an empty file."""
         data = await self._content.read(digest, MANIFEST_BYTES_MAX)
         matches, media_type = await in_thread(lambda: (digest.matches(data), manifest_media_type(data)))
         if not matches:
@@ -253,14 +259,14 @@ class ContainerdStore:
 
 
 async def _eventless(work: Callable[[], Awaitable[Never]]) -> AsyncGenerator[list[StoreEvent], None]:
-    """A stream that tells nothing and runs `work`, so that a failure of it ends the streams it is merged with."""
+    """A stream that runs `work` and yields nothing. If `work` fails, the streams that it is merged with end too."""
     yield await work()
 
 
 async def _merged(
     *streams: AsyncGenerator[list[StoreEvent], None],
 ) -> AsyncGenerator[list[StoreEvent], None]:
-    """The batches of several streams as they come, in each stream's order."""
+    """Yield the batches of several streams as they arrive, keeping each stream's order."""
     waiting = {asyncio.ensure_future(anext(stream)): stream for stream in streams}
     try:
         while True:

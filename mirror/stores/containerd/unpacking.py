@@ -45,11 +45,11 @@ DEFAULT_SNAPSHOTTER: Final = "overlayfs"
 ANSWER_S_MAX: Final = 120.0
 """For every call but the extraction itself. A commit measures all files of its snapshot."""
 ABORT_S_MAX: Final = 1.0
-"""For removing an unfinished snapshot. If that takes longer, it goes with its lease."""
+"""The timeout for removing an unfinished snapshot. After that, it is deleted with its lease."""
 
 _SNAPSHOTTER_TYPE: Final = "io.containerd.snapshotter.v1"
 _EXTRACT: Final = "extract-skvaller-"
-"""How the keys of unfinished snapshots begin."""
+"""The prefix of the keys of unfinished snapshots."""
 _EXISTS: Final = grpc.StatusCode.ALREADY_EXISTS
 _MISSING: Final = grpc.StatusCode.NOT_FOUND
 
@@ -81,7 +81,7 @@ class Usage(NamedTuple):
 
 
 class Unpacker:
-    """One connection to a namespace of a containerd. Made by `connect`."""
+    """A connection to one namespace of a containerd. Create it with `connect`."""
 
     def __init__(self, channel: grpc.aio.Channel, namespace: str) -> None:
         self._channel = channel
@@ -153,7 +153,7 @@ class Unpacker:
             raise BadLayerError(f"layer {layer.descriptor.digest} does not match the image's configuration")
 
     async def usage(self) -> Usage:
-        """What the running `unpack_layer` has written so far. containerd counts it anew."""
+        """What the running `unpack_layer` has written so far. containerd measures it on each call."""
         if self._active is None:
             return Usage(0, 0)
         usage = await self._call("snapshots.v1.Snapshots/Usage", self._active, api.UsageResponse, fine=_MISSING)
@@ -200,7 +200,7 @@ class Unpacker:
         fine: grpc.StatusCode | None = None,
         timeout_s: float | None = ANSWER_S_MAX,
     ) -> Reply:
-        """The answer to a call; an empty one if the call fails with the status that is `fine`."""
+        """Make a call and return its response, or an empty one if it fails with the status `fine`."""
         call = self._channel.unary_unary(
             method if method.startswith("/") else f"/containerd.services.{method}",
             request_serializer=type(request).SerializeToString,

@@ -23,7 +23,7 @@ else:  # names of the first release
 
 
 class Unpinned:
-    """Has what `mirror.stores.containerd.pins.Pins` has: `note` says what happens; `keep` does the work."""
+    """Replaces `mirror.stores.containerd.pins.Pins` while pins are off, and has the same interface."""
 
     def __init__(self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, absence: Absence) -> None:
         self._socket = socket
@@ -37,7 +37,7 @@ class Unpinned:
         return self._discards.reason
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Take note of what arrived and what vanished; the listing at the start is no arrival."""
+        """Record the objects that arrived or vanished. Do not pass the initial listing."""
         self._discards.note(batch)
 
     async def keep(self) -> NoReturn:
