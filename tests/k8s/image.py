@@ -1,6 +1,6 @@
-"""The image of k8s/Dockerfile, built as for a release (k8s/build-image) on a Debian of its own: no registry is needed.
+"""Builds the image of k8s/Dockerfile as for a release (k8s/build-image), on a local Debian base without a registry.
 
-The base is made once by debootstrap and stays in buildah's storage; the image goes when the tests end.
+debootstrap creates the base once, and it stays in buildah's storage. The image is removed when the tests end.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def _build_base() -> None:
 
 
 def _run(*command: str) -> str:
-    """What a command prints, run with patience beside whatever else is going on."""
+    """Run a command at a low priority, and return its output."""
     done = subprocess.run(
         ["nice", "-n", "15", *command], capture_output=True, text=True, timeout=STEP_S_MAX, check=False
     )

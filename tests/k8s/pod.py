@@ -1,8 +1,8 @@
-"""A pod of the chart on a node of the lab: a kubelet's part, as far as the chart needs one.
+"""Runs the chart's pod on a node of the lab, in place of a kubelet.
 
-Its containers are run by the node's own containerd, with the mounts, the environment and the rights that the rendered
-DaemonSet names, and no others. What only a cluster has is put in its place: the Secret's file, the fields of the
-downward API, the seeds' addresses for a name in its DNS.
+The node's own containerd runs the containers, with exactly the mounts, environment and capabilities of the rendered
+DaemonSet. The parts that need a cluster are substituted: the Secret's file, the fields of the downward API, and the
+seeds' addresses for a DNS name.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DEFAULT_CAPABILITIES: Final = (
     *("AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "NET_RAW"),
     *("SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
 )
-"""What containerd gives a container when nothing is said."""
+"""containerd's default capabilities."""
 
 
 class Pod:
@@ -60,7 +60,7 @@ class Pod:
             await self.stop(name)
 
     async def initialize(self) -> str:
-        """Run those that come before the containers; returns what they print. Raises `CommandError`."""
+        """Run the init containers, and return their output. Raises `CommandError`."""
         return "".join([await self._run_one(container, "--rm") for container in self._spec["initContainers"]])
 
     async def start(self, name: str, command: list[str] | None = None) -> None:
@@ -111,7 +111,7 @@ class Pod:
                 await asyncio.sleep(POLL_S)
 
     def log(self, name: str) -> str:
-        """What a container wrote."""
+        """A container's output."""
         return self._log(name).read_text()
 
     async def _ctr(self, *arguments: str) -> str:
@@ -121,7 +121,9 @@ class Pod:
         return self._node.directory / f"container-{name}.log"
 
     def _id(self, name: str) -> str:
-        """The container's name for runc, which keeps those of all containerds of the machine in one place."""
+        """A container's ID. It must be unique on the machine, because runc keeps the state of all nodes in one
+        directory.
+        """
         return f"{self._node.namespace}-{self._run}-{name}"
 
     def _volume(self, volume: Mapping[str, Any], secret: str) -> str:

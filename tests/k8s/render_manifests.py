@@ -1,4 +1,4 @@
-"""`python -m tests.k8s.render_manifests` renders the manifests anew from the chart. A test holds them equal."""
+"""`python -m tests.k8s.render_manifests` renders the manifests from the chart. A test checks that they are current."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ VALUES: Final = MANIFESTS.with_name("values.yaml")
 
 
 def manifests() -> str:
-    """What has to be in the file."""
+    """The expected text of the file."""
     # helm 4 sets an empty line between objects, and helm 3 none.
     return render("--no-hooks", "--values", VALUES).replace("\n\n---\n", "\n---\n")
 

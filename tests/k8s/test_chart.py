@@ -37,7 +37,7 @@ EVERYTHING: Final = (
     "--set=podMonitor.metricRelabelings[0].action=drop,podMonitor.metricRelabelings[0].regex=python_.*",
     "--set=prometheusRule.enabled=true,dashboards.enabled=true",
 )
-"""Every value that is off or empty at first."""
+"""Sets every value that is off or empty by default."""
 OPERATORS_KINDS: Final = {"PodMonitor", "PrometheusRule"}
 """Their schemas are the Prometheus operator's."""
 ALWAYS: Final = {"ConfigMap", "DaemonSet", "Service", "ServiceAccount", "ResourceQuota"}
@@ -55,7 +55,7 @@ class OneOfEachKey(yaml.SafeLoader):  # type: ignore[misc]
     """Refuses a mapping that has a key twice, as kustomize and others do."""
 
     def construct_mapping(self, node: Any, deep: bool = False) -> Any:
-        """Of each key one."""
+        """Fail on a duplicate key."""
         keys = [self.construct_object(key) for key, _ in node.value]
         assert len(set(keys)) == len(keys), f"twice in one mapping: {keys}"
         return super().construct_mapping(node, deep)
@@ -73,7 +73,7 @@ def objects(*arguments: str | Path) -> dict[str, Any]:
 
 
 def container(name: str, *arguments: str | Path) -> dict[str, Any]:
-    """A container of the rendered DaemonSet, or one that comes before those."""
+    """A container or init container of the rendered DaemonSet."""
     pod = objects(*arguments)["DaemonSet"]["spec"]["template"]["spec"]
     found: dict[str, Any] = next(
         part for part in pod.get("initContainers", []) + pod["containers"] if part["name"] == name
@@ -98,7 +98,7 @@ def umbrella(directory: Path) -> Path:
 
 
 @pytest.mark.parametrize("values", VALUES_FILES, ids=lambda path: path.stem)
-def test_every_values_file_is_free_of_complaints(values: Path) -> None:
+def test_every_values_file_passes_helm_lint(values: Path) -> None:
     helm("lint", "--strict", "--kube-version", KUBE_VERSION, CHART, "--values", values)
 
 
@@ -110,21 +110,21 @@ every_way = pytest.mark.parametrize(
 
 
 @every_way
-def test_every_object_is_one_that_kubernetes_knows(arguments: list[str]) -> None:
+def test_every_object_matches_the_schema_of_kubernetes(arguments: list[str]) -> None:
     for kind, part in objects(*arguments).items():
         if kind not in OPERATORS_KINDS:
             kubernetes_validate.validate(part, KUBE_VERSION.rpartition(".")[0], strict=True)
 
 
 @every_way
-def test_both_versions_of_helm_that_people_have_make_the_same_of_it(arguments: list[str]) -> None:
+def test_helm_3_and_4_render_the_same_objects(arguments: list[str]) -> None:
     words = ("template", "skvaller", CHART, "--namespace", "skvaller", "--kube-version", KUBE_VERSION, *arguments)
     new, old = (list(yaml.safe_load_all(helm(*words, major=major))) for major in HELM_VERSIONS)
     assert new == old
 
 
 @every_way
-def test_the_agents_environment_makes_settings(arguments: list[str], tmp_path: Path) -> None:
+def test_the_agents_environment_is_valid_settings(arguments: list[str], tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "ca.pem"))  # certificates are read with the settings
     given = {name: text.replace("/etc/skvaller/ca", str(tmp_path)) for name, text in environment(*arguments).items()}
     settings = load({}, given | {"SKVALLER_ADDRESS": "10.0.0.7"}, None)
@@ -162,7 +162,7 @@ def test_the_agents_environment_makes_settings(arguments: list[str], tmp_path: P
         "secret.existingSecret=Not_A_Name",
     ],
 )
-def test_the_schema_refuses(wrong: str) -> None:
+def test_the_schema_refuses_an_invalid_value(wrong: str) -> None:
     with pytest.raises(HelmError, match="values don't meet the specifications of the schema"):
         render("--set", wrong)
 
@@ -198,7 +198,7 @@ def tokens(*arguments: str) -> set[str]:
     return {part["name"] for part in containers if "token" in {mount["name"] for mount in part["volumeMounts"]}}
 
 
-def test_no_right_in_the_kubernetes_api_is_asked_for_unless_a_value_needs_it() -> None:
+def test_the_pods_get_no_api_permission_unless_a_value_needs_it() -> None:
     assert objects().keys() == ALWAYS | SECRET
     assert objects(GIVEN).keys() == ALWAYS
     assert objects(GIVEN, "--set=seeding.lease=true").keys() == ALWAYS | {"Role", "RoleBinding"}
@@ -227,7 +227,7 @@ def test_with_images_to_fetch_the_taint_waits_for_them() -> None:
     }
 
 
-def test_the_rights_are_those_that_the_agent_uses_and_no_others() -> None:
+def test_the_roles_have_only_the_permissions_that_the_pods_use() -> None:
     parts = objects(*EVERYTHING)
     rules = {rule["resources"][0]: (rule["resourceNames"], rule["verbs"]) for rule in parts["Role"]["rules"]}
     lease = environment(*EVERYTHING)["SKVALLER_SEEDS"].rpartition("lease:")[2]
@@ -240,7 +240,7 @@ def test_the_rights_are_those_that_the_agent_uses_and_no_others() -> None:
 
 
 @pytest.mark.parametrize("name", ["agent", "hosts-once", "hosts", "taint"])
-def test_a_container_has_the_rights_it_needs_and_no_others(name: str) -> None:
+def test_a_container_has_only_the_capabilities_that_it_needs(name: str) -> None:
     context = container(name, "--set=startupTaint=key")["securityContext"]
     assert (
         context.pop("capabilities")
@@ -295,7 +295,7 @@ def test_the_agent_listens_at_a_port_for_each_registry_that_has_one() -> None:
     assert "SKVALLER_REGISTRY_PORTS" not in environment()
 
 
-def test_images_to_prefetch_are_in_the_file_that_is_read_again_and_their_secret_keeps_no_agent_away(
+def test_images_to_prefetch_are_in_the_reloaded_file_and_their_pull_secret_is_optional(
     tmp_path: Path,
 ) -> None:
     values = tmp_path / "values.yaml"
@@ -355,7 +355,7 @@ def test_peers_have_the_certificate_the_key_and_the_authority_of_one_secret() ->
     assert "SKVALLER_PEER_KEY" not in environment()
 
 
-def test_the_hosts_command_is_one_of_the_products_with_the_mode_and_the_registries_that_are_set() -> None:
+def test_the_hosts_containers_run_configure_with_the_mode_and_the_registries_of_the_values() -> None:
     for name in ("hosts-once", "hosts"):
         [script] = container(name, *EVERYTHING)["args"]
         [command] = re.findall(r"skvaller (configure .*)", script)
@@ -395,7 +395,7 @@ def test_the_agent_sees_the_hosts_files_where_containerd_does() -> None:
 
 
 def mounted_paths(*arguments: str) -> dict[str, str]:
-    """Where the container that writes hosts.toml files has which path of the node."""
+    """The node's path for each mount of the `hosts` container."""
     pod = objects(*arguments)["DaemonSet"]["spec"]["template"]["spec"]
     paths = {volume["name"]: volume.get("hostPath", {}).get("path") for volume in pod["volumes"]}
     return {mount["mountPath"]: paths[mount["name"]] for mount in container("hosts", *arguments)["volumeMounts"]}
@@ -411,12 +411,12 @@ def test_the_hosts_containers_have_the_directories_that_are_written_and_no_other
     assert mounted_paths() == default | {"/run/skvaller/containerd": "/run/containerd"}
 
 
-def test_pull_secrets_are_names_or_what_pods_have() -> None:
+def test_pull_secrets_may_be_names_or_objects() -> None:
     pod = objects("--set=imagePullSecrets[0]=one,imagePullSecrets[1].name=two")["DaemonSet"]["spec"]["template"]["spec"]
     assert pod["imagePullSecrets"] == [{"name": "one"}, {"name": "two"}]
 
 
-def test_what_extra_env_says_is_text_and_takes_the_place_of_the_charts_own() -> None:
+def test_extra_env_is_rendered_as_text_and_replaces_the_charts_variables() -> None:
     given = environment(
         "--set=extraEnv[0].name=SKVALLER_UPLOAD_SLOTS,extraEnv[0].value=8",
         "--set=extraEnv[1].name=SKVALLER_ZONE,extraEnv[1].value=north",
@@ -430,7 +430,7 @@ def test_what_extra_env_says_is_text_and_takes_the_place_of_the_charts_own() -> 
 
 
 def test_the_address_may_name_a_variable_of_extra_env_and_that_one_of_the_charts() -> None:
-    # Kubernetes puts in what stands before in the list, and leaves the rest as it is.
+    # Kubernetes expands only variables that come earlier in the list.
     more = "--set=extraEnv[0].name=OWN,extraEnv[0].value=$(SKVALLER_NAME).corp,address=$(OWN)"
     names = [entry["name"] for entry in container("agent", more)["env"]]
     assert names.index("SKVALLER_NAME") < names.index("OWN") < names.index("SKVALLER_ADDRESS")

@@ -82,7 +82,7 @@ async def until_ready(pods: list[Pod], nodes: list[Node]) -> None:
     await until(ready, START_S_MAX)
 
 
-async def test_the_commands_answer_with_no_capability_on_a_root_that_cannot_be_written(image: Image, lab: Lab) -> None:
+async def test_the_commands_run_without_capabilities_on_a_read_only_root(image: Image, lab: Lab) -> None:
     [node] = await lab.add_nodes(1)
     script = "skvaller --version && skvaller serve --help && grep CapEff /proc/self/status && ! touch /new"
     async with pod(node, image, lab) as one:
@@ -95,11 +95,9 @@ async def test_the_commands_answer_with_no_capability_on_a_root_that_cannot_be_w
     assert "Read-only file system" in log
 
 
-async def test_podman_runs_an_agent_with_no_capability_on_a_root_that_cannot_be_written(
-    image: Image, tmp_path: Path
-) -> None:
+async def test_podman_runs_an_agent_without_capabilities_on_a_read_only_root(image: Image, tmp_path: Path) -> None:
     assert image.entrypoint == ["skvaller"]
-    # A root without CAP_SYS_RESOURCE may not raise limits, which podman does unless it is told some.
+    # podman raises the limits unless some are given, and root without CAP_SYS_RESOURCE may not do that.
     limits = ("--ulimit=nofile=1024:1024", "--ulimit=nproc=1000:1000")
     rights = ("--read-only", "--cap-drop=all", "--security-opt=no-new-privileges", "--network=none")
     serve = (IMAGE, "serve", "--layout-dir=/tmp/images")
@@ -125,7 +123,7 @@ async def test_podman_runs_an_agent_with_no_capability_on_a_root_that_cannot_be_
 
 @asynccontextmanager
 async def registry_with_certificate(directory: Path) -> AsyncIterator[str]:
-    """An empty registry that speaks HTTPS, as those that images are released to; gives its host and port."""
+    """Run an empty registry with HTTPS, and yield its host and port."""
     authority, port = trustme.CA(), free_port()
     certificate = authority.issue_cert(HOST)
     authority.cert_pem.write_to_path(str(directory / "ca.pem"))
@@ -171,9 +169,7 @@ async def test_the_script_that_releases_the_image_pushes_it_and_ends_with_its_di
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-async def test_everything_that_is_locked_is_there_for_both_architectures_with_its_hash(
-    machine: str, tmp_path: Path
-) -> None:
+async def test_every_locked_package_exists_for_both_architectures_with_its_hash(machine: str, tmp_path: Path) -> None:
     dockerfile = (ROOT / "k8s" / "Dockerfile").read_text()
     [python] = re.findall(r"^ARG BASE=.*/python:([0-9.]+)-slim@sha256:[0-9a-f]{64}$", dockerfile, re.MULTILINE)
     platforms = [f"--platform=manylinux_{glibc}_{machine}" for glibc in ("2_17", "2_28")] + [
@@ -217,7 +213,7 @@ async def test_the_pods_share_images_and_leave_the_nodes_as_they_were(image: Ima
         await until(led, START_S_MAX)
 
         await first.pull(published.name)
-        # containerd makes its socket anew, which the agent sees because the directory is what is mounted.
+        # containerd creates a new socket, which the agent sees because its directory is mounted.
         await first.containerd.restart()
         await first.ready()
         late = await registry.publish("lib/late:v1", [MEGABYTE])
@@ -238,7 +234,7 @@ def tree(root: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() if path.is_file() else b"" for path in sorted(root.rglob("*"))}
 
 
-async def test_containerd_is_led_before_the_agent_runs_and_what_dies_early_is_cleaned_up_by_the_next_pod(
+async def test_containerd_is_configured_before_the_agent_runs_and_the_next_pod_cleans_up_after_a_killed_one(
     image: Image, lab: Lab
 ) -> None:
     registry = await lab.add_registry()
@@ -253,7 +249,7 @@ async def test_containerd_is_led_before_the_agent_runs_and_what_dies_early_is_cl
         assert led.keys() > before.keys()
         assert led[broken] == before[broken]
         assert str(broken.relative_to(node.certs_d)) in said
-        # The pod is deleted just now, and nobody undoes it. Pulls go on at the registry.
+        # The pod is deleted now, without a cleanup. Pulls fall back to the registry.
         await node.pull((await registry.publish("lib/app:v1", [MEGABYTE])).name)
         await one.initialize()
         await one.start("hosts")
@@ -261,9 +257,7 @@ async def test_containerd_is_led_before_the_agent_runs_and_what_dies_early_is_cl
     assert tree(node.certs_d) == before
 
 
-async def test_a_certs_d_that_cannot_be_written_ends_the_first_step_with_a_word_about_it(
-    image: Image, lab: Lab
-) -> None:
+async def test_a_read_only_certs_d_fails_the_init_container_with_a_message(image: Image, lab: Lab) -> None:
     [node] = await lab.add_nodes(1)
     await run("mount", "--bind", "--options", "ro", node.certs_d, node.certs_d)
     try:

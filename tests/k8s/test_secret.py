@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may hav
 
 
 def pages(secret: Mapping[str, Any]) -> dict[str, Any]:
-    """What an API server says at the paths that helm asks for, in a cluster that has nothing but one Secret."""
+    """The API server's responses at the paths that helm requests, in a cluster that has only one Secret."""
     groups = []
     for api in RESOURCES.keys() - {"v1"}:
         version = {"groupVersion": api, "version": "v1"}
@@ -50,7 +50,7 @@ def pages(secret: Mapping[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def api_server(answers: Mapping[str, Any]) -> Iterator[str]:
-    """Serve the answers as JSON, 404 for all else; gives the URL."""
+    """Serve the responses as JSON, and 404 for other paths. Yields the URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

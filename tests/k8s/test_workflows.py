@@ -1,4 +1,4 @@
-"""The workflows that test and release, as far as that can be told without running them; and what they call."""
+"""Static checks of the workflows that test and release, and tests of the scripts that they call."""
 
 from __future__ import annotations
 

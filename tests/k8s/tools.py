@@ -1,4 +1,4 @@
-"""Programs that these tests need: found, or for helm, which no Debian package has, fetched or built once and kept."""
+"""Finds the programs that these tests need. Debian has no helm, so that is fetched or built once, and cached."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.lab.requirements import skip_or_fail
 ROOT: Final = Path(__file__).parent.parent.parent
 CHART: Final = ROOT / "k8s" / "chart"
 HELM_VERSIONS: Final = {4: "4.2.0", 3: "3.22.0"}
-"""By their major versions, both of which people have; those that are built."""
+"""The helm versions that are built with Go, by major version. Both are in common use."""
 KUBE_VERSION: Final = "1.35.0"
 """The Kubernetes that charts are rendered for and objects are validated against."""
 
@@ -26,14 +26,14 @@ class HelmError(Exception):
 
 
 def require(**packages: str) -> None:
-    """Skip the test, or fail it on CI, unless all programs are there; each comes with what brings it."""
+    """Skip the test, or fail it on CI, if a program is missing. Each value says how to install its program."""
     missing = [source for program, source in packages.items() if shutil.which(program) is None]
     if missing:
         skip_or_fail(f"this test needs {', '.join(missing)}")
 
 
 def helm(*arguments: str | Path, major: int | None = None, timeout_s: float = COMMAND_S_MAX) -> str:
-    """What a helm command prints, of any helm or one of a major version. Raises `HelmError`."""
+    """Run helm, of a `major` version if one is given, and return its output. Raises `HelmError`."""
     words = [helm_program(major), *arguments]
     done = subprocess.run(words, capture_output=True, text=True, timeout=timeout_s, check=False)
     if done.returncode != 0:
@@ -48,7 +48,7 @@ def render(*arguments: str | Path) -> str:
     The same arguments are rendered once; `render.__wrapped__` does it each time.
     """
     release = ("skvaller", CHART, "--namespace", "skvaller")
-    # A helm built from its module believes in Kubernetes 1.20.
+    # A helm that was built from its module assumes Kubernetes 1.20.
     return helm("template", *release, "--kube-version", KUBE_VERSION, *arguments)
 
 
@@ -71,7 +71,7 @@ def helm_program(major: int | None = None) -> Path:
 
 
 def helm_version(program: Path) -> str:
-    """What a helm says it is: `4.2.0`."""
+    """The version that a helm reports, such as `4.2.0`."""
     words = (program, "version", "--template", "{{.Version}}")
     said = subprocess.run(words, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=True).stdout
     return said.lstrip("v").partition("+")[0]

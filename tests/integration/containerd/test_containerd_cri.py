@@ -1,4 +1,4 @@
-"""What is asked of a runtime as a kubelet asks it, on a real containerd: images, and pulls under a lease."""
+"""The CRI client on a real containerd: images, and pulls under a lease."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_a_pull_under_a_lease_is_found_by_a_kubelet_and_leaves_nothing_els
         assert refusal.value.is_missing
 
 
-async def test_a_cancelled_pull_goes_on_where_it_was(lab: Lab) -> None:
+async def test_a_cancelled_pull_resumes_where_it_stopped(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     image = await registry.publish("lib/app:v1", [30_000_000])

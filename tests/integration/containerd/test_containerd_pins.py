@@ -31,14 +31,14 @@ WAIT_S = 10.0
 
 @pytest.fixture(autouse=True)
 def _free_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However full the disk of these tests is, it releases nothing."""
+    """Keep the fill level of the machine's disk from releasing pins."""
     monkeypatch.setattr(pins, "FREE_SHARE_MIN", 0)
     monkeypatch.setattr(pins, "NEWEST", Share(100))
 
 
 @asynccontextmanager
 async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIterator[set[Digest]]:
-    """A store on a node's containerd; gives the content that it tells of, kept up to date."""
+    """Run a store on a node's containerd, and yield the set of content that it reports, kept up to date."""
     store = ContainerdStore(ContainerdSettings(node.socket, namespaces or ("k8s.io",), pin_bytes_max=pin_bytes_max))
     told: set[Digest] = set()
     started = asyncio.Event()
@@ -105,7 +105,7 @@ async def until_leased(node: Node, wanted: set[Digest], namespace: str = "k8s.io
             await asyncio.sleep(0.02)
 
 
-async def test_pinned_layers_stay_and_are_told_although_containerd_discards_them(lab: Lab) -> None:
+async def test_pinned_layers_stay_and_are_reported_although_containerd_discards_them(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[1_000, 100_000, 5_000_000])
     node = await add_discarding_node(lab)
@@ -117,7 +117,7 @@ async def test_pinned_layers_stay_and_are_told_although_containerd_discards_them
         assert told == image.objects()
 
 
-async def test_what_was_there_before_the_agent_is_not_pinned(lab: Lab) -> None:
+async def test_content_from_before_the_agents_start_is_not_pinned(lab: Lab) -> None:
     registry = await lab.add_registry()
     before = await registry.publish("lib/before:v1")
     after = await registry.publish("lib/after:v1")
@@ -128,7 +128,7 @@ async def test_what_was_there_before_the_agent_is_not_pinned(lab: Lab) -> None:
         await until_leased(node, after.objects())
 
 
-async def test_over_the_limit_the_oldest_are_released_and_go(lab: Lab) -> None:
+async def test_over_the_limit_the_oldest_pins_are_released_and_deleted(lab: Lab) -> None:
     registry = await lab.add_registry()
     old = await registry.publish("lib/old:v1", layer_bytes=[3_000_000])
     new = await registry.publish("lib/new:v1", layer_bytes=[3_000_000])
@@ -169,7 +169,7 @@ async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
 
         (node.content_dir / "something else").write_bytes(bytes(22_000_000))
         async with asyncio.timeout(WAIT_S):
-            while set(old.layers()) & node.content():  # nobody else collects garbage here
+            while set(old.layers()) & node.content():  # the agent has to start the garbage collection
                 await asyncio.sleep(0.05)
         await asyncio.sleep(0.5)
         assert set(new.layers()) <= node.content()
@@ -258,7 +258,7 @@ async def test_an_agent_that_pins_no_more_frees_the_disk(lab: Lab) -> None:
     assert await leased(node) is None
 
 
-async def test_pins_hold_and_go_on_when_containerd_restarts(lab: Lab) -> None:
+async def test_pins_survive_a_restart_of_containerd_and_pinning_continues(lab: Lab) -> None:
     registry = await lab.add_registry()
     first = await registry.publish("lib/app:v1")
     second = await registry.publish("lib/app:v2")
@@ -293,7 +293,7 @@ async def test_a_containerd_that_starts_after_the_agent_has_its_layers_pinned(
         assert node.content() == image.objects()
 
 
-async def test_a_containerd_that_hangs_keeps_no_event_back_and_pins_when_it_goes_on(lab: Lab) -> None:
+async def test_a_hanging_containerd_delays_no_event_and_pinning_resumes_after_it(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1")
     (node,) = await lab.add_nodes(1)
@@ -312,7 +312,7 @@ async def test_a_containerd_that_hangs_keeps_no_event_back_and_pins_when_it_goes
         await until_leased(node, image.objects() | {digest})
 
 
-async def test_a_lease_that_was_removed_by_hand_is_made_anew(lab: Lab) -> None:
+async def test_a_lease_that_was_removed_by_hand_is_created_again(lab: Lab) -> None:
     registry = await lab.add_registry()
     first = await registry.publish("lib/app:v1")
     second = await registry.publish("lib/app:v2")
@@ -352,7 +352,7 @@ async def test_every_namespace_pins_what_it_has(lab: Lab) -> None:
         assert node.content() == image.objects()
 
 
-async def test_lost_layers_are_told_in_one_warning_that_names_the_setting(
+async def test_lost_layers_cause_one_warning_that_names_the_setting(
     lab: Lab, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unpinned, "SETTLE_S", 0.5)

@@ -1,4 +1,4 @@
-"""The containerd store on a real containerd: what it tells, how soon, and that it survives containerd's restarts."""
+"""The containerd store on a real containerd: which changes it reports, how soon, and after containerd's restarts."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from tests.lab import Lab, Node
 
 FRESH_S = 1.0
-"""Within which every change must be told; a promise of the design."""
+"""The time within which every change must be reported."""
 
 APP = Repository("registry.test", "lib/app")
 V1 = Tag("v1")
 
 
 class Watcher:
-    """Everything that a store tells, with the time of each event."""
+    """All events of a store, with the time of each."""
 
     def __init__(self, store: ContainerdStore) -> None:
         self.store = store
@@ -52,13 +52,13 @@ class Watcher:
             self.listed.set()
 
     async def until(self, condition: Callable[[], bool], within_s: float = FRESH_S) -> None:
-        """Wait until what was told makes `condition` true. Raises `TimeoutError`."""
+        """Wait until the events make `condition` true. Raises `TimeoutError`."""
         async with asyncio.timeout(within_s), self._told:
             await self._told.wait_for(condition)
 
     @property
     def content(self) -> set[Digest]:
-        """What the store has, going by its events alone; each must be told once when it comes and when it goes."""
+        """The store's content according to its events. Each object must be added once and removed once."""
         content: set[Digest] = set()
         for event in self.events:
             if isinstance(event, ContentAdded):
@@ -80,13 +80,13 @@ class Watcher:
         return tags
 
     def time_of(self, event: StoreEvent) -> float:
-        """When an event was told, in monotonic seconds."""
+        """When an event arrived, in monotonic seconds."""
         return self.times[self.events.index(event)]
 
 
 @asynccontextmanager
 async def watching(node: Node, *namespaces: str) -> AsyncIterator[Watcher]:
-    """A store on a node's containerd, followed in the background. If containerd runs, the listing has come."""
+    """A store on a node's containerd, watched in the background. If containerd runs, the listing has arrived."""
     watcher = Watcher(ContainerdStore(ContainerdSettings(node.socket, namespaces or ("k8s.io",))))
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(watcher.follow())
@@ -96,7 +96,7 @@ async def watching(node: Node, *namespaces: str) -> AsyncIterator[Watcher]:
         following.cancel()
 
 
-async def test_layers_are_told_before_the_image_and_bytes_are_served(lab: Lab) -> None:
+async def test_layers_are_reported_before_the_image_and_their_bytes_are_served(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[1_000, 50_000_000])
     (node,) = await lab.add_nodes(1)
@@ -116,7 +116,7 @@ async def test_layers_are_told_before_the_image_and_bytes_are_served(lab: Lab) -
             assert hashlib.sha256(await read_all(content.body, size)).hexdigest() == layer.hex
 
 
-async def test_every_object_is_told_within_a_second_of_its_commit(lab: Lab) -> None:
+async def test_every_object_is_reported_within_a_second_of_its_commit(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[5_000_000] * 6)
     (node,) = await lab.add_nodes(1)
@@ -131,7 +131,7 @@ async def test_every_object_is_told_within_a_second_of_its_commit(lab: Lab) -> N
             assert told - committed < FRESH_S
 
 
-async def test_an_image_that_is_removed_is_told_within_a_second_of_its_collection(lab: Lab) -> None:
+async def test_a_removed_image_is_reported_within_a_second_of_its_collection(lab: Lab) -> None:
     registry = await lab.add_registry()
     first = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
     second = await registry.publish("lib/other:v1", layer_bytes=[300_000])
@@ -146,7 +146,7 @@ async def test_an_image_that_is_removed_is_told_within_a_second_of_its_collectio
         await watcher.until(lambda: watcher.content == second.objects())
 
 
-async def test_a_single_object_that_is_deleted_is_told(lab: Lab) -> None:
+async def test_the_deletion_of_a_single_object_is_reported(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
     (node,) = await lab.add_nodes(1)
@@ -159,7 +159,7 @@ async def test_a_single_object_that_is_deleted_is_told(lab: Lab) -> None:
         await watcher.until(lambda: watcher.content == image.objects() - {layer})
 
 
-async def test_the_watch_goes_on_when_containerd_restarts(lab: Lab) -> None:
+async def test_the_watch_continues_after_containerd_restarts(lab: Lab) -> None:
     registry = await lab.add_registry()
     first = await registry.publish("lib/app:v1")
     second = await registry.publish("lib/app:v2")
@@ -196,7 +196,7 @@ async def test_a_containerd_that_starts_after_the_agent_is_found(lab: Lab) -> No
         await watcher.until(lambda: watcher.content == image.objects() and bool(watcher.tags), within_s=5)
 
 
-async def test_a_containerd_that_hangs_keeps_no_content_back(lab: Lab) -> None:
+async def test_content_is_reported_while_containerd_hangs(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1")
     (node,) = await lab.add_nodes(1)
@@ -209,7 +209,7 @@ async def test_a_containerd_that_hangs_keeps_no_content_back(lab: Lab) -> None:
         node.containerd.resume()
 
 
-async def test_a_tag_that_two_namespaces_know_goes_with_the_second(lab: Lab) -> None:
+async def test_a_tag_in_two_namespaces_is_removed_when_both_have_lost_it(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1")
     (node,) = await lab.add_nodes(1)
@@ -227,7 +227,7 @@ async def test_a_tag_that_two_namespaces_know_goes_with_the_second(lab: Lab) -> 
         assert {event.digest for event in watcher.events if isinstance(event, TagSet)} == {image.root.digest}
 
 
-async def test_a_tag_that_moves_is_told(lab: Lab) -> None:
+async def test_a_moved_tag_is_reported(lab: Lab) -> None:
     registry = await lab.add_registry()
     old = await registry.publish("lib/app:v1", layer_bytes=[1_000])
     (node,) = await lab.add_nodes(1)
@@ -239,7 +239,7 @@ async def test_a_tag_that_moves_is_told(lab: Lab) -> None:
         await watcher.until(lambda: watcher.tags == {(APP, V1): new.root.digest})
 
 
-async def test_layers_thrown_away_after_unpacking_are_told(lab: Lab) -> None:
+async def test_layers_discarded_after_unpacking_are_reported_as_removed(lab: Lab) -> None:
     """`discard_unpacked_layers`, as some distributions of Kubernetes set it."""
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
@@ -256,7 +256,7 @@ async def test_layers_thrown_away_after_unpacking_are_told(lab: Lab) -> None:
         assert all(ContentAdded(layer) in watcher.events for layer in image.layers())
 
 
-async def test_a_layer_that_was_cut_off_before_the_agent_began_is_not_given(lab: Lab) -> None:
+async def test_a_layer_that_was_truncated_before_the_agents_start_is_not_served(lab: Lab) -> None:
     """Its size is known from containerd's own records alone."""
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])

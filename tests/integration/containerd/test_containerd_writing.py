@@ -30,7 +30,7 @@ WHERE = ("k8s.io", "test")
 
 
 def giving(data: bytes, asked: list[int], stop: int | None = None) -> Callable[[int], AsyncGenerator[bytes]]:
-    """Gives these bytes in two parts, and breaks off at `stop`; notes where it began."""
+    """Yields the bytes in two parts, fails at `stop`, and records the offset at which it started."""
 
     async def read(start: int) -> AsyncGenerator[bytes]:
         asked.append(start)
@@ -51,7 +51,7 @@ async def write(containerd: Containerd, data: bytes, asked: list[int], stop: int
             await containerd.write(*WHERE, NEW, giving(data, asked, stop))
 
 
-async def test_what_broke_off_goes_on_unless_it_may_be_wrong(lab: Lab) -> None:
+async def test_an_interrupted_write_resumes_unless_its_bytes_may_be_wrong(lab: Lab) -> None:
     (node,) = await lab.add_nodes(1)
     async with connect(node.socket) as containerd:
         await containerd.create_passing_lease(*WHERE, {}, time.time() + 600)
@@ -79,7 +79,7 @@ async def test_wrong_bytes_do_not_stay(lab: Lab) -> None:
     assert DIGEST in node.content()
 
 
-async def test_what_another_writes_just_then_is_left_to_it(lab: Lab) -> None:
+async def test_an_object_that_another_client_is_writing_is_skipped(lab: Lab) -> None:
     (node,) = await lab.add_nodes(1)
     asked: list[int] = []
 

@@ -1,4 +1,4 @@
-"""The doctor on real nodes: containerds that are configured wrong on purpose, and the proof by a pull."""
+"""The doctor and its test pull on real nodes, with containerds that are misconfigured on purpose."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def change(node: Node, old: str, new: str) -> None:
 
 
 @pytest.mark.timeout(240)
-async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
+async def test_doctor_passes_a_healthy_node_and_names_each_fault_of_containerds_configuration(
     cluster: tuple[list[Node], list[Agent]],
 ) -> None:
     (one, two), agents = cluster
@@ -78,7 +78,7 @@ async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
     assert (await doctor(one))[0] == 0, "the test pull leaves nothing to warn about"
     assert version() in findings["runtime"][0]["what"]
 
-    # Its file still leads to the agent, but containerd does not read it.
+    # The hosts.toml still lists the agent, but containerd does not read it.
     await change(one, f'config_path = "{one.certs_d}"', 'config_path = ""')
     code, findings = await doctor(one)
     assert (code, levels(findings, "probe"), levels(findings, "config_path")) == (2, {"problem"}, {"problem"})
@@ -86,13 +86,13 @@ async def test_a_node_is_well_until_something_is_wrong_and_the_doctor_says_what(
     assert ("/etc/containerd/certs.d" if containerd() >= (2, 2) else "not set") in said
     assert findings["config_path"][0]["remedy"].startswith("Replace line") == (containerd() < (2, 2))
 
-    # Several directories, of which the transfer service makes one that is not there.
+    # Several directories, which the transfer service treats as one path that does not exist.
     await change(one, 'config_path = ""', f'config_path = "{one.certs_d}:/nowhere"')
     code, findings = await doctor(one)
     pulls = "problem" if containerd() >= (2, 1) else "ok"
     assert (levels(findings, "probe"), levels(findings, "config_path")) == ({pulls}, {pulls}), findings
 
-    # The same with what makes the plugin pull itself.
+    # The same list, with a setting that makes the CRI plugin pull.
     await change(one, "discard_unpacked_layers = false", "discard_unpacked_layers = true")
     await connected(agents[0])
     code, findings = await doctor(one)
@@ -137,7 +137,7 @@ async def test_wrong_hosts_files_ports_and_agents_are_found(cluster: tuple[list[
     assert levels(findings, "secret") == {"warning"}
 
 
-async def test_an_agent_without_the_right_to_the_socket_and_without_a_zone_is_told(lab: Lab) -> None:
+async def test_an_agent_without_permission_for_the_socket_and_without_a_zone_is_reported(lab: Lab) -> None:
     one, two = await lab.add_nodes(2)
     agents = await start_agents([one, two], await lab.add_registry("registry.test"))
     await connected(agents[0])
@@ -155,7 +155,7 @@ async def test_an_agent_without_the_right_to_the_socket_and_without_a_zone_is_to
         "store": "containerd",
         "containerd-socket": one.socket,
     }
-    # Root without these is a user like others.
+    # Without these capabilities, root is an ordinary user.
     rightless = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--")
     command = [*rightless, *COMMAND, "serve", *(f"--{name}={value}" for name, value in flags.items())]
     agents[0].process = one.process("agent without rights", command, {"PYTHONPATH": str(ROOT)})
@@ -235,7 +235,7 @@ async def test_a_snapshotter_that_downloads_layers_is_found_without_the_configur
     assert "SOCI" in findings["snapshotter"][0]["what"]
 
 
-async def test_a_containerd_without_its_cri_plugin_is_told(lab: Lab) -> None:
+async def test_a_containerd_without_its_cri_plugin_is_reported(lab: Lab) -> None:
     (node,) = await lab.add_nodes(1)
     await node.containerd.stop()
     file = node.directory / "config.toml"
@@ -256,7 +256,7 @@ async def test_a_containerd_without_its_cri_plugin_is_told(lab: Lab) -> None:
     assert "CRI" in findings["runtime"][0]["what"], findings
 
 
-# What a file says, and what this containerd makes of it: `config dump` is the oracle.
+# Files whose meaning depends on containerd's version. `config dump` is the oracle.
 
 CASES = {
     "nothing": ("version = 2\n", {}),

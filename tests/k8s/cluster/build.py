@@ -1,13 +1,13 @@
-"""Gets the programs of Kubernetes and CoreDNS, once: no package of Debian has them.
+"""Fetches Kubernetes and CoreDNS once, because Debian has no packages of them.
 
     python -m tests.k8s.cluster.build
 
-Those on PATH are used as they are. Otherwise micromamba, where it is installed, gets those of conda-forge in seconds;
-without it they are built from the Go module proxy, which takes an hour on two cores, at a low priority, and half a
+Programs on PATH are used as they are. Otherwise micromamba installs them from conda-forge in seconds. Without
+micromamba they are built from the Go module proxy at a low priority, which takes an hour on two cores, and half a
 gigabyte. They are kept in the user's cache directory.
 
-The module k8s.io/kubernetes is not made to be required by others: its parts are found in a directory of its repository,
-which a module does not have, so each is replaced by the one that was published with it.
+The module k8s.io/kubernetes is not meant to be a dependency. It expects its staging modules in a directory of its
+repository, which the module lacks, so each is replaced by its published version.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from tests.lab.cache import BUILD_TIMEOUT_S, cached, conda_install, go_install, 
 
 KUBERNETES_VERSION: Final = "1.37.2"
 COREDNS_VERSION: Final = "1.15.0"
-"""Like the one before, of what is built."""
+"""The versions that are built with Go."""
 OPERATOR_VERSION: Final = "0.85.0"
-"""Of the Prometheus operator."""
+"""The version of the Prometheus operator."""
 PROGRAMS: Final = ("kube-apiserver", "kubelet", "kube-controller-manager", "kube-scheduler", "kube-proxy")
 PACKAGES: Final = ("kubernetes-server", "kubernetes-node")
-"""Those of conda-forge that have them."""
+"""The conda-forge packages with these programs."""
 JOBS: Final = "2"
-"""Packages that are compiled at a time; each may take a gigabyte."""
+"""How many packages are compiled at a time. Each may take a gigabyte."""
 
 _VERSION_VARIABLES: Final = ("k8s.io/component-base/version", "k8s.io/client-go/pkg/version")
 
@@ -40,12 +40,12 @@ def kubernetes() -> Path:
 
 
 def kubernetes_version() -> str:
-    """What the programs say they are: `1.34.3`. Raises `tests.lab.cache.FetchError`."""
+    """The version that the programs report, such as `1.34.3`. Raises `tests.lab.cache.FetchError`."""
     return run(kubernetes() / PROGRAMS[0], "--version").split()[-1].lstrip("v")
 
 
 def coredns() -> Path:
-    """The DNS server that most clusters have. Raises `tests.lab.cache.FetchError`."""
+    """The path of CoreDNS. Raises `tests.lab.cache.FetchError`."""
     package = f"github.com/coredns/coredns@v{COREDNS_VERSION}"
 
     def get(work: Path) -> Path:
@@ -55,7 +55,7 @@ def coredns() -> Path:
 
 
 def coredns_version() -> str:
-    """What it says it is: `1.15.0`. Raises `tests.lab.cache.FetchError`."""
+    """The version that CoreDNS reports, such as `1.15.0`. Raises `tests.lab.cache.FetchError`."""
     return run(coredns(), "-version").split()[0].removeprefix("CoreDNS-")
 
 

@@ -25,11 +25,11 @@ API_PORT: Final = 6443
 ETCD_PORT: Final = 2379
 SERVICES: Final = "10.96.0.0/16"
 SERVICE_ADDRESS: Final = "10.96.0.1"
-"""The address of the API server that pods are told: the first one of the range."""
+"""The API server's address for pods: the first one of the Service range."""
 START_S_MAX: Final = 120
 POLL_S: Final = 0.2
 GATES: Final = {"PodTopologyLabelsAdmission": 35, "ImageVolume": 35}
-"""What is tested of Kubernetes, and the minor version from which it works without its feature gate."""
+"""The feature gates that the tests need, with the minor version from which each is on by default."""
 
 
 class ControlPlane:
@@ -69,12 +69,12 @@ class ControlPlane:
                 await asyncio.sleep(POLL_S)
 
     def check(self) -> None:
-        """All that was started still runs."""
+        """Assert that all processes are still running."""
         for process in self.processes:
             assert process.running, f"{process.name} ended: {process.log()}"
 
     async def kubectl(self, *arguments: str | Path) -> str:
-        """What a command of kubectl prints. Raises `CommandError`."""
+        """Run kubectl and return its output. Raises `CommandError`."""
         return await run("kubectl", f"--kubeconfig={self.kubeconfig}", *arguments)
 
     async def get(self, kind: str, name: str = "", namespace: str = "skvaller") -> Any:
@@ -89,7 +89,7 @@ class ControlPlane:
         await self.kubectl("create", f"--filename={file}")
 
     async def start_controllers(self) -> None:
-        """What makes pods of DaemonSets and Deployments, and gives them nodes."""
+        """Start the controller manager and the scheduler."""
         common = (f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--bind-address=127.0.0.1")
         ports = {"kube-controller-manager": 10257, "kube-scheduler": 10259}
         more = {
@@ -132,9 +132,9 @@ class ControlPlane:
         return files["kubeconfig"]
 
     async def service_account(self, directory: Path, name: str, namespace: str, *flags: str) -> dict[str, str]:
-        """Make a directory like the one that pods of this account have; returns their environment.
+        """Create the directory of credentials that pods of this account have, and return their environment.
 
-        The flags are more for `kubectl create token`.
+        `flags` are passed to `kubectl create token`.
         """
         token = await self.kubectl("--namespace", namespace, "create", "token", name, *flags)
         directory.mkdir()

@@ -1,4 +1,4 @@
-"""What is known of the last run of these tests that was green as a whole: a page that the run itself writes."""
+"""Writes the page that describes the last run in which all of these tests passed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REPORT: Final = Path(__file__).with_name("REPORT.md")
 
 
 def write_report(seconds: Mapping[str, float]) -> None:
-    """Write the page; `seconds` tells how long each test took, by its name."""
+    """Write the page. `seconds` has the duration of each test by its name."""
     described = ("git", "describe", "--always", "--abbrev=12", "--dirty=, with changes that were not committed")
     commit = subprocess.run(described, cwd=ROOT, capture_output=True, text=True, timeout=10, check=False).stdout.strip()
     system = os.uname()

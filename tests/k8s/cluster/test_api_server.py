@@ -44,7 +44,7 @@ pytestmark = pytest.mark.timeout(3600)  # the first test builds Kubernetes
 
 
 async def install(plane: ControlPlane, *arguments: str | Path, major: int | None = None) -> None:
-    """Install the chart, or bring the release to other values, and wait for nothing; `major` is helm's version."""
+    """Install or upgrade the chart, without waiting for pods. `major` is helm's version."""
     release = ("upgrade", "--install", "--reset-values", "skvaller", CHART)
     where = ("--namespace=skvaller", "--create-namespace", f"--kubeconfig={plane.kubeconfig}")
     await asyncio.to_thread(helm, *release, *where, *arguments, major=major)
@@ -56,7 +56,7 @@ async def rights(plane: ControlPlane, account: str) -> set[str]:
     return {re.sub(r"\s+", " ", line).strip() for line in listing.splitlines()}
 
 
-async def test_every_object_of_every_documented_way_is_taken_by_the_server_without_a_warning(
+async def test_the_server_accepts_the_objects_of_every_documented_setup_without_a_warning(
     control_plane: ControlPlane, tmp_path: Path
 ) -> None:
     await control_plane.kubectl("create", "namespace", "skvaller")
@@ -93,7 +93,7 @@ async def test_the_release_is_upgraded_with_its_secret_and_its_holder_and_remove
     await install(control_plane, OPTIONAL, "--set=logLevel=debug", major=then)
     assert await read_or_make(api, "skvaller", "secret") == made[0]
     assert (await control_plane.get("lease", "skvaller"))["spec"]["holderIdentity"] == "10.0.0.1:29993"
-    # As Argo CD and Flux do, and as somebody who has only kubectl: rendered again, it is the same secret.
+    # Argo CD, Flux and users of plain kubectl render the chart again. The secret must stay the same.
     manifest = tmp_path / "rendered.yaml"
     for _ in range(2):
         how = ("--namespace=skvaller", "--no-hooks", "--kube-version", kubernetes_version(), OPTIONAL)
@@ -121,7 +121,7 @@ async def test_the_account_may_use_one_secret_and_one_lease_and_nothing_else(con
     for arguments, more in ways.items():
         await install(control_plane, *arguments)
 
-        async def has_these(more: set[str] = more) -> bool:  # the server hears of new roles some moments later
+        async def has_these(more: set[str] = more) -> bool:  # new roles take effect after a moment
             anybody = await rights(control_plane, "system:serviceaccount:skvaller:default")
             return await rights(control_plane, ACCOUNT) - anybody == more
 
@@ -143,7 +143,7 @@ class Candidates:
         self._tasks[address] = asyncio.create_task(bootstrap.run(address, list))
 
     def crash(self, address: str) -> None:
-        """Let it end without giving the Lease up."""
+        """Stop an agent without releasing the Lease."""
         self.by_address[address]._asked.clear()
         self._tasks.pop(address).cancel()
         del self.by_address[address]
@@ -227,7 +227,7 @@ async def test_without_the_api_server_the_seed_stays_and_is_renewed_when_it_retu
         return bool(spec["renewTime"] > before["renewTime"])
 
     await until(renewed, SEED_S_MAX)
-    # Whoever was the first to be back may have it; all follow.
+    # The first agent to reconnect may get the Lease, and the others follow it.
     await candidates.agree_on(*ADDRESSES)
 
 
@@ -251,7 +251,7 @@ async def test_a_pod_takes_the_taint_off_its_own_node_and_may_do_nothing_else_to
     environment = await control_plane.service_account(tmp_path / "account", "skvaller", "skvaller", *bound)
     api = KubernetesApi(environment, tmp_path / "account")
 
-    async def refused() -> bool:  # the policy counts some moments after it was made
+    async def refused() -> bool:  # a new policy takes effect after a moment
         try:
             await api.call("PATCH", "/api/v1/nodes/other", {"metadata": {"labels": {"a": "b"}}}, MERGE)
         except ApiError:

@@ -55,7 +55,7 @@ EVICTION_INTERVAL_S: Final = 10
 pytestmark = pytest.mark.timeout(5400)  # the first test builds Kubernetes, CoreDNS, helm and the image
 
 
-async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nodes_are_left_as_they_were(
+async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_restores_the_nodes(
     cluster: Cluster, dns: Process, tmp_path: Path
 ) -> None:
     before = cluster.certs()
@@ -93,7 +93,7 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     # Kubernetes copies the zone's label of a node to its pods, and the agent knows it from there.
     assert all(node.name in members and f"zone-{node.name}" in members for node in cluster.nodes)
 
-    # What the manual says to type does what it says.
+    # The manual's commands work as they are written.
     metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=1)
     assert "skvaller_gossip_members_normal 2.0" in metrics
     await cluster.follow("guides/upgrade.md", "Upgrade", ROOT, block=1)
@@ -105,7 +105,7 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     assert rotated != secret
     assert len(base64.b64decode(rotated).split()) == 1
 
-    # What a cluster that has formed does not need any more: its DNS. One that crashes then is found by the others.
+    # A cluster that has formed does not need its DNS. The others also find an agent that crashed and restarted.
     await dns.stop()
     await asyncio.sleep(15)
     assert await cluster.all_met()
@@ -117,11 +117,11 @@ async def test_pods_of_three_nodes_start_from_one_copy_and_from_none_and_the_nod
     await cluster.deployed(3)
 
 
-async def test_the_chart_leads_a_containerd_as_it_is_installed(start_cluster: Start, tmp_path: Path) -> None:
+async def test_the_chart_configures_a_containerd_with_default_settings(start_cluster: Start, tmp_path: Path) -> None:
     cluster = await start_cluster(2, as_installed=True)
     before = [await node.files() for node in cluster.nodes]
     for node in cluster.nodes:
-        # Nothing tells these where the registry is, so the first images are there already.
+        # These nodes have no hosts.toml for the registry yet, so the first images are preloaded.
         for name in (PAUSE, AGENT):
             await node.node.pull(f"{cluster.registry.name}/{name}", via="ctr")
     seeds = {"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"}
@@ -138,9 +138,7 @@ async def test_the_chart_leads_a_containerd_as_it_is_installed(start_cluster: St
     assert [await node.files() for node in cluster.nodes] == before
 
 
-async def test_a_node_whose_certs_d_cannot_be_written_says_so_and_pulls_as_ever(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_a_node_with_a_read_only_certs_d_reports_it_and_still_pulls(cluster: Cluster, tmp_path: Path) -> None:
     before = cluster.certs()
     app = await publish_runnable(cluster.registry, "lib/app:1", [MEGABYTE], tmp_path / "app")
     odd = cluster.nodes[2]
@@ -214,7 +212,7 @@ async def test_agents_that_met_through_a_lease_survive_their_seed_and_the_api_se
     await cluster.rolled_out()
     assert await holder() in by_address
 
-    # A node crashes: nothing on it is told that the release goes, and its files are as they were when it is back.
+    # A node crashes and misses the uninstall. The hook restores its files when it is back.
     crashed = cluster.nodes[0]
     await crashed.kubelet.kill()
     await kill_agent(crashed)
@@ -240,7 +238,7 @@ async def test_pods_start_without_a_pull_after_prefetch_and_a_new_node_is_warm_b
         "seeds[0]": f"{cluster.nodes[0].node.address}:29993",
         "startupTaint": TAINT,
         "prefetch.joinPercent": 80,
-        # What else is on the disk of the machine is not the test's business.
+        # The test must not depend on how full the disk is.
         "extraEnv[0].name": "SKVALLER_PREFETCH_DISK_PERCENT_MAX",
         "extraEnv[0].value": 100,
     }
@@ -253,7 +251,7 @@ async def test_pods_start_without_a_pull_after_prefetch_and_a_new_node_is_warm_b
     assert sum(cluster.registry.bytes_sent(digest) for digest in app.layers()) <= COPIES_MAX * app.size()
 
     async def pulls() -> list[str]:
-        """What kubelets said of pulls for the Deployment's pods."""
+        """The kubelets' events about pulls for the Deployment's pods."""
         events = (await plane.get("events", namespace="default"))["items"]
         return sorted(event["reason"] for event in events if event["reason"] in {"Pulling", "Pulled"})
 

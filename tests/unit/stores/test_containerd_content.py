@@ -1,4 +1,4 @@
-"""The content directory on a real file system: what is told is what is there, whatever happened in between."""
+"""On a real file system, the events of a content directory always add up to the files that are in it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def remove(root: Path, digest: Digest) -> None:
 async def told_until(
     changes: AsyncGenerator[list[StoreEvent], None], last: StoreEvent, within_s: float = TOLD_WITHIN_S
 ) -> list[StoreEvent]:
-    """Everything told up to and including `last`; fails when it is not told in time."""
+    """All events up to and including `last`. Fails if it does not arrive in time."""
     told: list[StoreEvent] = []
     async with asyncio.timeout(within_s):
         while last not in told:
@@ -57,7 +57,9 @@ async def told_until(
     return told
 
 
-async def test_of_very_many_objects_the_latest_are_told_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_very_many_objects_are_reported_with_the_newest_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mirror.stores.containerd.content.DATED_MIN", 5)
     digests = [add(tmp_path, b"%d" % number) for number in range(5)]
     for at, digest in enumerate(digests):
@@ -90,7 +92,9 @@ async def test_a_directory_in_which_nothing_changed_is_not_listed_again(
         assert await asyncio.wait_for(following, 5) == [ContentAdded(second)]
 
 
-async def test_watching_anew_does_not_hold_up_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewing_the_watch_does_not_block_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The kernel takes many milliseconds to end a watch, and a fresh containerd makes directories in its first pull."""
     closed_by = []
     close = content.Inotify.close
@@ -116,7 +120,9 @@ async def test_the_first_batch_is_the_listing_of_all_algorithms_without_foreign_
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-async def test_an_object_is_told_once_when_it_comes_and_once_when_it_goes(tmp_path: Path, algorithm: str) -> None:
+async def test_an_object_is_reported_once_when_it_arrives_and_once_when_it_vanishes(
+    tmp_path: Path, algorithm: str
+) -> None:
     add(tmp_path, b"before", algorithm)
     async with aclosing(ContentDirectory(tmp_path, 60).changes()) as changes:
         assert len(await anext(changes)) == 1
@@ -127,7 +133,7 @@ async def test_an_object_is_told_once_when_it_comes_and_once_when_it_goes(tmp_pa
         assert await told_until(changes, ContentRemoved(digest)) == [ContentRemoved(digest)]
 
 
-async def test_what_was_not_told_is_known_to_be_missing_unless_the_kernel_has_more_to_tell(tmp_path: Path) -> None:
+async def test_an_unreported_object_is_known_to_be_missing_unless_events_are_pending(tmp_path: Path) -> None:
     add(tmp_path, b"before")
     directory, late = ContentDirectory(tmp_path, 60), Digest.of(b"late")
     assert not directory.lacks(late)
@@ -139,7 +145,7 @@ async def test_what_was_not_told_is_known_to_be_missing_unless_the_kernel_has_mo
         assert directory.lacks(late)
         assert not directory.lacks(Digest.of(b"before"))
         add(tmp_path, b"late")
-        assert not directory.lacks(late)  # before anybody was told
+        assert not directory.lacks(late)  # before it was reported
         assert await following == [ContentAdded(late)]
         assert not directory.lacks(late)
         remove(tmp_path, late)
@@ -149,7 +155,7 @@ async def test_what_was_not_told_is_known_to_be_missing_unless_the_kernel_has_mo
     assert not directory.lacks(late)
 
 
-async def test_a_download_under_way_is_not_told(tmp_path: Path) -> None:
+async def test_a_download_in_progress_is_not_reported(tmp_path: Path) -> None:
     add(tmp_path, b"before")
     async with aclosing(ContentDirectory(tmp_path, 60).changes()) as changes:
         await anext(changes)
@@ -176,7 +182,7 @@ async def test_directories_that_do_not_exist_yet_are_followed_once_they_do(tmp_p
 
 
 @pytest.mark.parametrize(("path", "warnings"), [("root/content", 1), ("content", 0)])
-async def test_one_warning_names_containerds_root_when_it_is_not_there_and_none_is_given_before_the_first_pull(
+async def test_a_missing_root_causes_one_warning_and_a_missing_content_directory_none(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, path: str, warnings: int
 ) -> None:
     async with aclosing(ContentDirectory(tmp_path / path, 0.05).changes()) as changes:
@@ -186,7 +192,7 @@ async def test_one_warning_names_containerds_root_when_it_is_not_there_and_none_
     assert [str(tmp_path / "root") in record.getMessage() for record in caplog.records] == [True] * warnings
 
 
-async def test_a_directory_that_cannot_be_listed_loses_nothing_that_was_told(
+async def test_a_failed_listing_removes_no_reported_object(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(*_: object) -> None:
@@ -207,7 +213,7 @@ async def test_a_directory_that_cannot_be_listed_loses_nothing_that_was_told(
     assert "run the agent as a user who may read it" in caplog.text
 
 
-async def test_a_directory_that_is_removed_and_made_anew_is_followed_again(tmp_path: Path) -> None:
+async def test_a_directory_that_is_removed_and_created_again_is_watched_again(tmp_path: Path) -> None:
     old = [add(tmp_path, b"old 1"), add(tmp_path, b"old 2", "sha512")]
     async with aclosing(ContentDirectory(tmp_path, 60).changes()) as changes:
         await anext(changes)
@@ -222,14 +228,14 @@ async def test_a_directory_that_is_removed_and_made_anew_is_followed_again(tmp_p
             assert await told_until(changes, ContentAdded(digest)) == [ContentAdded(digest)]
 
 
-async def test_after_an_overflow_of_the_queue_the_difference_is_told(tmp_path: Path) -> None:
+async def test_after_an_overflow_of_the_queue_the_difference_is_reported(tmp_path: Path) -> None:
     queued_max = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     doomed = add(tmp_path, b"doomed")
     async with aclosing(ContentDirectory(tmp_path, 60).changes()) as changes:
         await anext(changes)
         noise = tmp_path / "blobs" / "sha256" / "noise"
         noise.touch()
-        for _ in range(queued_max // 4 + 1):  # four events each; nobody reads them meanwhile
+        for _ in range(queued_max // 4 + 1):  # four events each, which are not read yet
             noise.rename(noise.with_suffix(".moved"))
             noise.with_suffix(".moved").rename(noise)
         remove(tmp_path, doomed)
@@ -260,7 +266,7 @@ async def test_without_inotify_the_directory_is_polled_and_one_warning_says_what
     assert "fs.inotify.max_user_watches" in caplog.text
 
 
-async def test_what_inotify_missed_is_told_after_the_rescan_interval(
+async def test_changes_that_inotify_missed_are_reported_after_the_rescan_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(content, "_ARRIVED", Mask(0))
@@ -272,7 +278,7 @@ async def test_what_inotify_missed_is_told_after_the_rescan_interval(
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_what_is_told_adds_up_to_what_is_there(tmp_path: Path, seed: int) -> None:
+async def test_the_events_add_up_to_the_files_in_the_directory(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     present: dict[Digest, None] = {}
     told: set[Digest] = set()
@@ -346,7 +352,7 @@ async def test_a_descriptor_is_not_lost_when_its_reader_is_cancelled_while_it_is
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-async def test_an_object_that_comes_just_after_it_was_looked_for_is_whole(
+async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     digest = Digest.of(b"late")

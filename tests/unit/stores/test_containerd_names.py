@@ -1,4 +1,4 @@
-"""What image records mean, and what is told when they change."""
+"""Which tags image records stand for, and which events their changes cause."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def test_a_record_with_a_tag_is_a_name(name: str, repository: Repository, tag: s
         "",
     ],
 )
-def test_a_record_without_a_tag_of_a_registry_is_passed_over(name: str) -> None:
+def test_a_record_without_a_registry_and_a_tag_is_ignored(name: str) -> None:
     assert meanings([record(name)]) == {}
 
 
 @pytest.mark.parametrize("digest", ["", "sha256:short", "md5:00000000000000000000000000000000"])
-def test_a_record_with_a_strange_target_is_passed_over(digest: str) -> None:
+def test_a_record_with_an_invalid_digest_is_ignored(digest: str) -> None:
     assert meanings([record("docker.io/library/nginx:1.27", digest)]) == {}
 
 
@@ -57,14 +57,14 @@ def test_of_two_namespaces_that_disagree_the_last_one_written_wins() -> None:
     assert meanings([older, newer]) == meanings([newer, older]) == {(NGINX, Tag("1")): TagRecord(NEW, 2)}
 
 
-def test_a_tag_is_told_when_it_comes_when_it_moves_and_when_it_goes() -> None:
+def test_a_tag_is_reported_when_it_is_created_moved_and_deleted() -> None:
     name = (NGINX, Tag("1"))
     assert changes({}, {name: TagRecord(OLD, 1)}) == [TagSet(*name, OLD, 1)]
     assert changes({name: TagRecord(OLD, 1)}, {name: TagRecord(NEW, 2)}) == [TagSet(*name, NEW, 2)]
     assert changes({name: TagRecord(NEW, 2)}, {}) == [TagRemoved(*name)]
 
 
-def test_a_tag_that_was_pulled_again_is_told_again_with_its_new_time() -> None:
+def test_a_tag_that_was_pulled_again_is_reported_with_its_new_time() -> None:
     name = (NGINX, Tag("1"))
     assert changes({name: TagRecord(OLD, 1)}, {name: TagRecord(OLD, 2)}) == [TagSet(*name, OLD, 2)]
     assert changes({name: TagRecord(OLD, 1)}, {name: TagRecord(OLD, 1)}) == []

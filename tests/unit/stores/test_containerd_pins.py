@@ -1,4 +1,4 @@
-"""Pins: the bookkeeping, and what is asked of a containerd that is a stand-in here, so that it can fail at will."""
+"""Which objects are pinned, and how the lease is kept, against a fake containerd that can fail at any call."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ def remove(root: Path, digest: Digest) -> None:
 
 @asynccontextmanager
 async def kept(keeper: Pins | Unpinned) -> AsyncIterator[None]:
-    """While this is open, the work is done; if it failed, the test does."""
+    """Run `keep` during this block. If it fails, so does the test."""
     keeping = asyncio.create_task(keeper.keep())
     yield
     keeping.cancel()
@@ -200,7 +200,7 @@ def unpinned_on(root: Path) -> Unpinned:
 
 
 def in_both(*digests: Digest) -> dict[str, set[str]]:
-    """What is held when every namespace holds these."""
+    """The expected `held` if every namespace holds these objects."""
     return {namespace: {str(digest) for digest in digests} for namespace in NAMESPACES}
 
 
@@ -208,7 +208,7 @@ def in_both(*digests: Digest) -> dict[str, set[str]]:
 
 
 @given(st.lists(st.integers(0, 12), max_size=30), st.integers(0, 40))
-def test_of_objects_that_come_by_age_the_longest_tail_within_the_limit_is_held(sizes: list[int], limit: int) -> None:
+def test_the_newest_objects_that_fit_into_the_limit_are_pinned(sizes: list[int], limit: int) -> None:
     newest = Newest(limit)
     pins = [Pin(Digest.of(str(number).encode()), size, number) for number, size in enumerate(sizes)]
     for pin in pins:
@@ -224,7 +224,7 @@ def test_of_objects_that_come_by_age_the_longest_tail_within_the_limit_is_held(s
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 5), st.integers(0, 20), st.integers(0, 5))), st.integers(0, 40))
-def test_whatever_comes_and_goes_the_limit_holds(steps: list[tuple[bool, int, int, int]], limit: int) -> None:
+def test_the_limit_holds_after_any_additions_and_removals(steps: list[tuple[bool, int, int, int]], limit: int) -> None:
     newest = Newest(limit)
     for comes, number, size, committed_at in steps:
         digest = Digest.of(str(number).encode())
@@ -243,7 +243,7 @@ def test_an_object_that_fills_the_limit_is_held_and_a_larger_one_releases_nothin
     assert newest.digests() == {Digest.of(b"fits")}
 
 
-def test_an_older_object_that_is_counted_late_is_the_first_to_go() -> None:
+def test_an_older_object_that_is_added_late_is_released_first() -> None:
     newest = Newest(10)
     newest.add([Pin(Digest.of(b"new"), 6, 2)])
     newest.add([Pin(Digest.of(b"old"), 6, 1)])
@@ -253,7 +253,7 @@ def test_an_older_object_that_is_counted_late_is_the_first_to_go() -> None:
 # The lease.
 
 
-async def test_what_arrives_is_held_in_every_namespace_until_it_vanishes(tmp_path: Path) -> None:
+async def test_a_new_object_is_pinned_in_every_namespace_until_it_vanishes(tmp_path: Path) -> None:
     async with Leases().listen(tmp_path / "sock") as leases:
         pins = pins_on(tmp_path)
         async with kept(pins):
@@ -279,7 +279,7 @@ async def test_beyond_the_limit_the_oldest_is_released(tmp_path: Path) -> None:
             await until(lambda: leases.held == in_both(*digests[1:], last))
 
 
-async def test_what_vanished_before_it_could_be_looked_at_is_not_held(tmp_path: Path) -> None:
+async def test_an_object_that_vanished_before_it_was_measured_is_not_pinned(tmp_path: Path) -> None:
     async with Leases().listen(tmp_path / "sock") as leases:
         pins = pins_on(tmp_path)
         gone, there = Digest.of(b"gone"), add(tmp_path, b"there")
@@ -288,7 +288,7 @@ async def test_what_vanished_before_it_could_be_looked_at_is_not_held(tmp_path: 
             await until(lambda: leases.held == in_both(there))
 
 
-async def test_an_object_that_the_disk_does_not_tell_of_keeps_no_other_back(
+async def test_an_unreadable_object_does_not_keep_others_from_being_pinned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     spoiled, sound = add(tmp_path, b"spoiled"), add(tmp_path, b"sound")
@@ -310,7 +310,7 @@ async def test_an_object_that_the_disk_does_not_tell_of_keeps_no_other_back(
     assert caplog.records == []
 
 
-async def test_what_an_earlier_run_held_is_counted_by_age_and_released_when_its_file_is_gone(tmp_path: Path) -> None:
+async def test_pins_of_an_earlier_run_are_ordered_by_age_and_released_if_their_file_is_gone(tmp_path: Path) -> None:
     old, older = add(tmp_path, b"old.", committed_at=2), add(tmp_path, b"older", committed_at=1)
     async with Leases().listen(tmp_path / "sock") as leases:
         leases.held = in_both(old, older, Digest.of(b"gone"))
@@ -365,7 +365,7 @@ async def test_a_new_layer_is_pinned_before_a_renewal_has_copied_the_old_ones(tm
 
 
 @pytest.mark.parametrize("failing", [1, 2, 5, 9])
-async def test_calls_that_fail_are_made_up_for(
+async def test_pinning_recovers_from_failed_calls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: int
 ) -> None:
     monkeypatch.setattr(connection, "RETRY_S_MIN", 0.01)
@@ -384,7 +384,7 @@ async def test_calls_that_fail_are_made_up_for(
     assert "it went wrong" in caplog.text
 
 
-async def test_a_lease_that_somebody_deleted_is_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_deleted_lease_is_created_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "RETRY_S_MAX", 0.02)
     async with Leases().listen(tmp_path / "sock") as leases:
         pins = pins_on(tmp_path)
@@ -397,7 +397,7 @@ async def test_a_lease_that_somebody_deleted_is_made_again(tmp_path: Path, monke
             await until(lambda: leases.held == in_both(*digests))
 
 
-async def test_without_a_containerd_what_comes_is_told_all_the_same_and_one_warning_is_logged(
+async def test_without_containerd_new_content_is_still_reported_and_one_warning_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
@@ -435,7 +435,7 @@ async def test_the_setting_decides_how_much_is_held(tmp_path: Path, size: str, h
 
 
 @pytest.mark.parametrize("pin_bytes_max", [0, 1000])
-async def test_a_mistake_in_the_work_is_not_hidden(
+async def test_a_bug_in_the_pinning_task_ends_the_watch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pin_bytes_max: int
 ) -> None:
     async def fail(_: object) -> None:
@@ -533,7 +533,7 @@ async def test_a_lost_layer_is_reported_if_it_was_new_until_a_later_pull_stays(
 
 @pytest.fixture
 def lost(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Callable[[], int]:
-    """How many warnings said that layers are lost; they are given soon."""
+    """A function that counts the warnings about lost layers. Their delay is shortened."""
     monkeypatch.setattr(discards, "SETTLE_S", 0.05)
     return lambda: sum("containerd_pin_bytes_max" in record.message for record in caplog.records)
 
@@ -544,14 +544,14 @@ def manifest_of(*layers: Digest, **others: str) -> bytes:
 
 
 @pytest.mark.parametrize("there", [(), ("other",), NAMESPACES])
-async def test_what_an_earlier_run_held_is_released_in_every_namespace(tmp_path: Path, there: tuple[str, ...]) -> None:
+async def test_pins_of_an_earlier_run_are_released_in_every_namespace(tmp_path: Path, there: tuple[str, ...]) -> None:
     async with Leases().listen(tmp_path / "sock") as leases:
         leases.held = {namespace: {"sha256:"} for namespace in (*there, "foreign")}
         async with kept(unpinned_on(tmp_path)):
             await until(lambda: leases.held.keys() == {"foreign"})
 
 
-async def test_layers_that_vanish_while_their_manifest_stays_are_told_once(
+async def test_layers_that_vanish_while_their_manifest_stays_cause_one_warning(
     tmp_path: Path, lost: Callable[[], int]
 ) -> None:
     async with Leases().listen(tmp_path / "sock"):
@@ -601,7 +601,7 @@ async def test_layers_of_a_failed_or_repeated_pull_are_no_reason_to_warn(
     assert lost() == 0
 
 
-async def test_what_was_there_at_the_start_may_vanish_without_a_warning(
+async def test_content_from_before_the_start_may_vanish_without_a_warning(
     tmp_path: Path, lost: Callable[[], int]
 ) -> None:
     async with Leases().listen(tmp_path / "sock"):

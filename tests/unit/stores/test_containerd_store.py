@@ -53,7 +53,7 @@ def wanted(kind: Kind, reference: Reference, part: ByteRange | None = None) -> R
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[ContainerdStore]:
-    """A store that is watched; its containerd is away."""
+    """A watched store whose containerd is down."""
     (tmp_path / "blobs").mkdir()
     store = ContainerdStore(ContainerdSettings(tmp_path / "no.sock", content_dir=tmp_path))
     async with aclosing(store.watch()) as events:
@@ -73,7 +73,7 @@ async def test_a_blob_is_served_whole_and_in_part(store: ContainerdStore, tmp_pa
     assert await read_all(part.body, 100) == b"789"
 
 
-async def test_a_manifest_has_its_media_type_and_can_be_had_in_part(store: ContainerdStore, tmp_path: Path) -> None:
+async def test_a_manifest_has_its_media_type_and_is_served_in_part(store: ContainerdStore, tmp_path: Path) -> None:
     digest = add(tmp_path, MANIFEST)
     request = wanted(Kind.MANIFEST, digest, ByteRange(2))
     assert await store.resolve(request) == Descriptor(OCI_MANIFEST, digest, len(MANIFEST))
@@ -113,14 +113,14 @@ async def test_a_manifest_larger_than_the_limit_is_not_found(store: ContainerdSt
         await store.open(wanted(Kind.MANIFEST, too_large))
 
 
-async def test_a_manifest_that_the_disk_spoiled_is_not_served(store: ContainerdStore, tmp_path: Path) -> None:
+async def test_a_damaged_manifest_is_not_served(store: ContainerdStore, tmp_path: Path) -> None:
     digest = add(tmp_path, MANIFEST)
     (tmp_path / "blobs" / "sha256" / digest.hex).write_bytes(b"")
     with pytest.raises(CorruptError, match=digest.hex):
         await store.open(wanted(Kind.MANIFEST, digest))
 
 
-async def test_what_is_not_there_is_not_found(store: ContainerdStore) -> None:
+async def test_a_missing_object_is_not_found(store: ContainerdStore) -> None:
     for reference in (Digest.of(b"absent"), Tag("absent")):
         with pytest.raises(NotFoundError):
             await store.open(wanted(Kind.MANIFEST, reference))
@@ -128,7 +128,7 @@ async def test_what_is_not_there_is_not_found(store: ContainerdStore) -> None:
         await store.resolve(wanted(Kind.BLOB, Digest.of(b"absent")))
 
 
-async def test_content_is_told_while_containerd_is_away_and_that_is_logged_once(
+async def test_content_is_reported_while_containerd_is_down_and_the_outage_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.stores.containerd.client.RETRY_S_MAX", 0.02)
@@ -157,14 +157,14 @@ async def test_nothing_is_ingested(store: ContainerdStore) -> None:
 
 
 async def sees(events: AsyncGenerator[list[StoreEvent], None], event: StoreEvent) -> None:
-    """Wait until this is told."""
+    """Wait until the store reports this event."""
     async with asyncio.timeout(10):
         while event not in await anext(events):
             pass
 
 
 @pytest.mark.parametrize("size", [0, 3])
-async def test_a_file_that_is_not_whole_is_withdrawn_and_told_again_when_it_is(
+async def test_a_damaged_file_is_withdrawn_and_reported_again_once_it_is_repaired(
     tmp_path: Path, size: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
@@ -189,7 +189,7 @@ async def test_a_file_that_is_not_whole_is_withdrawn_and_told_again_when_it_is(
         assert await read_all(content.body, 100) == b"a layer"
 
 
-async def test_a_file_that_a_power_cut_emptied_before_the_start_is_not_given(
+async def test_a_file_that_a_power_cut_emptied_before_the_start_is_not_served(
     store: ContainerdStore, tmp_path: Path
 ) -> None:
     digest = add(tmp_path, b"a layer")
@@ -201,7 +201,7 @@ async def test_a_file_that_a_power_cut_emptied_before_the_start_is_not_given(
     assert await read_all((await store.open(wanted(Kind.BLOB, nothing))).body, 1) == b""
 
 
-async def test_a_file_of_another_size_than_the_manifest_says_is_looked_at(
+async def test_a_file_of_another_size_than_the_manifest_says_is_verified(
     store: ContainerdStore, tmp_path: Path
 ) -> None:
     digest = add(tmp_path, b"a layer")

@@ -1,4 +1,4 @@
-"""Each way in which a mirror comes to nothing is found from the facts, and told with a remedy."""
+"""The doctor finds each kind of fault from the facts, and reports it with a remedy."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def config(**changes: Any) -> Effective:
     return replace(CONFIG, **changes)
 
 
-def test_a_node_on_which_all_is_well_has_no_findings_but_good_ones() -> None:
+def test_a_healthy_node_has_only_ok_findings() -> None:
     findings = diagnose(WELL)
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
@@ -91,7 +91,7 @@ def test_a_configuration_that_a_pod_cannot_see_is_fine_if_the_test_pull_worked()
     assert {finding.level for finding in diagnose(replace(WELL, config=None, config_error="missing"))} == {Level.OK}
 
 
-# What is wrong, the check that finds it, how bad it is, and words of the finding: of what is wrong and of the remedy.
+# For each fault: the facts, the check that finds it, its level, and a phrase of the finding and of its remedy.
 WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
     "two clusters that share a secret": (
         replace(WELL, unknown_images=({"member": "b", "image": "reg.example/app:v1", "digest": "sha256:0"},)),
@@ -544,7 +544,7 @@ WRONG: dict[str, tuple[NodeFacts, str, Level, str, str]] = {
 
 
 @pytest.mark.parametrize(("facts", "check", "level", "what", "remedy"), WRONG.values(), ids=WRONG.keys())
-def test_what_is_wrong_is_told_with_its_remedy(
+def test_each_fault_is_reported_with_its_remedy(
     facts: NodeFacts, check: str, level: Level, what: str, remedy: str
 ) -> None:
     found = [finding for finding in diagnose(facts) if finding.check == check and finding.level is level]
@@ -566,7 +566,7 @@ def test_what_is_wrong_is_told_with_its_remedy(
         replace(WELL, runtime=replace(RUNTIME, version=(2, 1, 9), has_igzip=True)),
     ],
 )
-def test_what_only_resembles_a_fault_is_not_reported(facts: NodeFacts) -> None:
+def test_a_harmless_state_that_resembles_a_fault_is_not_reported(facts: NodeFacts) -> None:
     assert {finding.level for finding in diagnose(facts)} == {Level.OK}
 
 
@@ -619,7 +619,7 @@ def test_credentials_are_found_in_each_of_their_places() -> None:
         assert effective([(CONFIG.files[0], document)], version).credentials_for == ("a.example", "c.example")
 
 
-def test_findings_read_as_lines() -> None:
+def test_findings_are_printed_as_lines() -> None:
     text = "\n".join(finding_lines([Finding("x", Level.PROBLEM, "It is so.", "It matters.", "Do this.")]))
     assert text == "PROBLEM  x: It is so.\n           It matters.\n         > Do this."
 
@@ -631,7 +631,7 @@ def run(arguments: list[str]) -> int:
     return exit_.value.code
 
 
-def test_on_a_machine_with_nothing_the_command_says_so_in_words_and_in_json(
+def test_doctor_reports_a_machine_without_an_agent_as_text_and_as_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     arguments = [
@@ -648,7 +648,7 @@ def test_on_a_machine_with_nothing_the_command_says_so_in_words_and_in_json(
     assert findings["runtime"]["level"] == "unknown"
 
 
-async def test_what_members_say_of_their_ports_and_clocks_is_looked_at(tmp_path: Path) -> None:
+async def test_gather_probes_the_ports_and_clocks_of_members(tmp_path: Path) -> None:
     late = answering("403 Forbidden", ["Date: Tue, 01 Jan 2019 00:00:00 GMT", "Content-Length: 0"])
     async with scripted(late) as peer:
         port = int(peer.url.rpartition(":")[2])
@@ -667,7 +667,7 @@ async def test_what_members_say_of_their_ports_and_clocks_is_looked_at(tmp_path:
     assert facts.runtime.error
 
 
-async def test_of_the_seeds_those_are_tried_that_are_places_and_not_this_agent_itself(tmp_path: Path) -> None:
+async def test_gather_probes_only_seeds_that_are_addresses_of_other_agents(tmp_path: Path) -> None:
     one, other = free_port(), free_port()
     seeds = [f"{HOST}:{one}", f"localhost:{other}", "nowhere.invalid:1", "lease:skvaller", "http://localhost:1"]
     me = {"address": HOST, "router_port": one}
@@ -682,7 +682,7 @@ async def test_of_the_seeds_those_are_tried_that_are_places_and_not_this_agent_i
 
 
 @pytest.mark.parametrize("answer", [b"\x00" * 10_000, b"HTTP/1.1 200 OK\r\nDate: never\r\n\r\n", b""])
-async def test_a_member_that_answers_nonsense_has_no_clock(tmp_path: Path, answer: bytes) -> None:
+async def test_an_invalid_response_gives_no_clock_offset(tmp_path: Path, answer: bytes) -> None:
     async def nonsense(_: object, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
 
@@ -710,7 +710,7 @@ async def test_a_member_that_answers_nonsense_has_no_clock(tmp_path: Path, answe
         (None, lambda file: file.error),
     ],
 )
-async def test_hosts_files_are_read_or_told(
+async def test_gather_reads_hosts_files_and_records_their_errors(
     tmp_path: Path, text: str | None, right: Callable[[HostsFile], bool]
 ) -> None:
     (tmp_path / "_default").mkdir()
@@ -722,14 +722,14 @@ async def test_hosts_files_are_read_or_told(
 
 
 @pytest.mark.parametrize("text", ["[", "x = " + "[" * 5000, "x = " + "1" * 5000])
-def test_a_configuration_that_is_no_toml_is_told(tmp_path: Path, text: str) -> None:
+def test_a_configuration_that_is_not_toml_is_reported(tmp_path: Path, text: str) -> None:
     file = tmp_path / "config.toml"
     file.write_text(text)
     with pytest.raises(ConfigFileError, match=str(file)):
         load(file, (1, 7))
 
 
-async def test_podman_is_well_led_to_a_path_and_to_a_port(tmp_path: Path) -> None:
+async def test_podman_may_use_the_mirror_by_path_or_by_port(tmp_path: Path) -> None:
     said = json.dumps(agent(members=[], containerd_socket=str(tmp_path))).encode()
     file = tmp_path / "registries.conf"
     async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
@@ -742,7 +742,7 @@ async def test_podman_is_well_led_to_a_path_and_to_a_port(tmp_path: Path) -> Non
     ]
 
 
-async def test_podman_is_not_well_led_where_a_later_file_has_the_registry(tmp_path: Path) -> None:
+async def test_podman_is_reported_if_a_later_file_overrides_the_registry(tmp_path: Path) -> None:
     said = json.dumps(agent(members=[], containerd_socket=str(tmp_path))).encode()
     file = tmp_path / "registries.conf"
     async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
@@ -766,7 +766,7 @@ async def test_a_drop_in_that_cannot_be_read_is_no_finding(tmp_path: Path, text:
     assert facts.podman_review is None
 
 
-def test_who_gets_images_is_told_and_what_an_operators_credentials_open() -> None:
+def test_protected_registries_and_configured_credentials_are_reported() -> None:
     rule = {"registry": "registry.corp", "authorize": "upstream", "protected_by_others": True, "credentials": []}
     keyed = {"registry": "*", "authorize": "open", "protected_by_others": False, "credentials": ["X-Api-Key"]}
     findings = [

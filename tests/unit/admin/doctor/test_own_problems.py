@@ -1,4 +1,4 @@
-"""What an agent finds wrong with itself, without asking anybody."""
+"""The problems that an agent finds in its own state, without any I/O."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def registry(state: str) -> dict[str, Any]:
     return {"registry_states": {"r.test": {"state": state, "since": 86400, "reason": "an error"}}}
 
 
-def test_an_agent_that_is_well_has_no_problems() -> None:
+def test_a_healthy_agent_has_no_problems() -> None:
     assert told() == told(**registry("up")) == []
 
 
-def test_an_agent_that_is_joining_is_not_blamed_yet() -> None:
+def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
     assert told(members=[]) == []
 
 
@@ -47,12 +47,12 @@ def test_an_agent_that_is_joining_is_not_blamed_yet() -> None:
         ({"refused": ("10.0.0.9 does not show the secret",)}, "10.0.0.9"),
     ],
 )
-def test_what_is_wrong_is_named_with_what_to_do(changes: dict[str, Any], what: str) -> None:
+def test_each_problem_is_reported_with_its_remedy(changes: dict[str, Any], what: str) -> None:
     [found] = told(**changes)
     assert what in found
 
 
-def test_the_worst_comes_first_and_an_answer_is_kept_for_a_moment() -> None:
+def test_problems_are_sorted_worst_first_and_cached_briefly() -> None:
     asked: list[int] = []
 
     def describe() -> dict[str, Any]:
@@ -65,6 +65,6 @@ def test_the_worst_comes_first_and_an_answer_is_kept_for_a_moment() -> None:
     assert len(asked) == 1
 
 
-def test_a_store_that_is_asked_for_the_first_time_is_no_problem() -> None:
+def test_a_store_that_has_not_answered_yet_at_the_start_is_no_problem() -> None:
     problems = OwnProblems(lambda: agent(alone="", store_answers=False), lambda: (), started_at=math.inf)
     assert problems.look() == []

@@ -34,7 +34,7 @@ def complaints(**changes) -> list[tuple[Level, str]]:
         ({"images": [IMAGE | {"lost": True, "declined": {"b": "x"}}] * 5}, Level.PROBLEM, "app:v1 and 2 more"),
     ],
 )
-def test_what_endangers_pushed_images_is_reported(pushed: dict, level: Level, words: str) -> None:
+def test_each_risk_to_pushed_images_is_reported(pushed: dict, level: Level, words: str) -> None:
     [(found, text)] = complaints(pushed=pushed)
     assert found is level
     assert words in text
@@ -60,7 +60,7 @@ async def test_a_directory_past_the_guards_limit_is_reported_once(monkeypatch: p
 
 
 @pytest.mark.parametrize(("why", "cure"), [("the certificate is not trusted", "CA"), ("it timed out", "HTTPS_PROXY")])
-def test_a_registry_that_only_the_runtime_reaches_is_reported_with_its_cure(why: str, cure: str) -> None:
+def test_a_registry_that_only_the_runtime_reaches_is_reported_with_its_remedy(why: str, cure: str) -> None:
     [(level, text)] = complaints(agent=agent(cut_off_registries={"r.test": why}, silent_registries={"r.test": why}))
     assert level is Level.WARNING
     assert why in text

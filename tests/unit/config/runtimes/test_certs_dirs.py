@@ -1,4 +1,4 @@
-"""A `config_path` of several directories: nothing is hidden, both ways of pulling find the mirror, no trace is left."""
+"""With a `config_path` of several directories, `configure` hides nothing and both ways of pulling find the mirror."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def seen_by_plugin(config_path: Path, registry: str) -> str:
 
 
 def seen_by_transfer_service(config_path: Path, registry: str) -> str:
-    """What the transfer service reads: for it the whole list is the name of one directory."""
+    """The file that the transfer service reads. It treats the whole list as one path."""
     for name in (registry, "_default"):
         if Path(f"{config_path}/{name}").is_dir():
             return Path(f"{config_path}/{name}/hosts.toml").read_text()
@@ -81,7 +81,7 @@ def test_the_default_of_an_operator_stays_and_gets_the_mirror(both: Path, seen: 
 
 
 @pytest.mark.parametrize("existing", [(), ("containerd",), ("containerd", "docker")])
-def test_cleanup_leaves_what_was_there(tmp_path: Path, existing: tuple[str, ...]) -> None:
+def test_cleanup_restores_the_directories(tmp_path: Path, existing: tuple[str, ...]) -> None:
     for name in existing:
         put(tmp_path, f"{name}/certs.d/reg.example/hosts.toml", PRIVATE)
     both = Path(f"{tmp_path}/containerd/certs.d:{tmp_path}/docker/certs.d")
@@ -94,7 +94,7 @@ def test_cleanup_leaves_what_was_there(tmp_path: Path, existing: tuple[str, ...]
     assert tree(tmp_path) == before
 
 
-def test_without_the_transfer_service_nothing_is_made_for_it(both: Path) -> None:
+def test_no_combined_directory_is_created_without_the_transfer_service(both: Path) -> None:
     configure(ConfigureOptions(both))
     assert place(split(both)).exists()
     configure(ConfigureOptions(both, transfer_service=False))
@@ -102,7 +102,7 @@ def test_without_the_transfer_service_nothing_is_made_for_it(both: Path) -> None
 
 
 @pytest.mark.parametrize("link", [True, False])
-def test_what_an_operator_has_made_for_the_transfer_service_is_used_and_stays(both: Path, link: bool) -> None:
+def test_the_operators_combined_directory_is_used_and_kept(both: Path, link: bool) -> None:
     combined = place(split(both))
     combined.parent.mkdir(parents=True)
     if link:

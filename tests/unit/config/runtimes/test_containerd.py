@@ -115,7 +115,7 @@ def test_the_mirror_comes_first_and_all_else_stays(tmp_path: Path, text: str) ->
     assert cleanup(tmp_path) == []
 
 
-def test_a_last_line_without_an_end_gets_one_for_as_long_as_the_block_stays(tmp_path: Path) -> None:
+def test_a_missing_final_newline_is_added_only_while_the_block_is_there(tmp_path: Path) -> None:
     file = put(tmp_path, "reg.example/hosts.toml", 'server = "https://r.example"')
     configure(ConfigureOptions(tmp_path))
     assert file.read_text() == f'server = "https://r.example"\n{AFTER_LINE_END}'
@@ -139,7 +139,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("before", REFUSED.values(), ids=REFUSED.keys())
-def test_a_file_that_cannot_take_the_mirror_is_told_and_left_alone(tmp_path: Path, before: bytes) -> None:
+def test_a_file_that_cannot_take_the_mirror_is_reported_and_unchanged(tmp_path: Path, before: bytes) -> None:
     file = put(tmp_path, "reg.example/hosts.toml", before)
     put(tmp_path, "other.example/hosts.toml", 'server = "https://other.example"\n')
     original = tree(tmp_path)
@@ -152,7 +152,7 @@ def test_a_file_that_cannot_take_the_mirror_is_told_and_left_alone(tmp_path: Pat
     assert tree(tmp_path) == original
 
 
-# Where the mirror goes when there are others: what stands for each mode, with @ for the block.
+# The mirror's position among other hosts, for each mode. @ stands for the block.
 
 MODES = {
     "a host": {
@@ -225,7 +225,7 @@ def test_a_registry_on_an_ipv6_address_has_the_directory_that_containerd_reads(t
 # The tree
 
 
-def test_every_registry_without_a_directory_is_led_to_the_mirror(tmp_path: Path) -> None:
+def test_default_covers_every_registry_without_a_directory(tmp_path: Path) -> None:
     changes = configure(ConfigureOptions(tmp_path))
     assert outcome(changes, tmp_path) == {"_default/hosts.toml": Action.CREATED}
     assert (tmp_path / "_default/hosts.toml").read_text() == IN_OUR_DIRECTORY
@@ -233,7 +233,7 @@ def test_every_registry_without_a_directory_is_led_to_the_mirror(tmp_path: Path)
     assert tree(tmp_path) == {}
 
 
-def test_directories_above_are_made_and_removed(tmp_path: Path) -> None:
+def test_parent_directories_are_created_and_removed(tmp_path: Path) -> None:
     root = tmp_path / "etc" / "containerd" / "certs.d"
     configure(ConfigureOptions(root, registries={"docker.io": None, "reg.example:5000": None}))
     assert sorted(path.name for path in root.iterdir()) == ["_default", "docker.io", "reg.example:5000"]
@@ -350,7 +350,7 @@ def test_certificates_that_containerd_would_stop_using_are_left_in_use(
     ("text", "hosts"),
     [('[host."https://c.example"]\n  ca = "ca.crt"\n', ["https://c.example"]), ('ca = "ca.crt"\n[host]\n', [])],
 )
-def test_certificates_beside_a_file_with_hosts_are_named_in_it_and_no_hindrance(
+def test_certificates_beside_a_file_with_hosts_do_not_prevent_mirroring(
     tmp_path: Path, text: str, hosts: list[str]
 ) -> None:
     put(tmp_path, "reg.example/ca.crt", "PEM")
@@ -359,7 +359,7 @@ def test_certificates_beside_a_file_with_hosts_are_named_in_it_and_no_hindrance(
     assert hosts_in_order(file) == [MIRROR, *hosts]
 
 
-def test_our_file_makes_way_for_certificates_that_came_later(tmp_path: Path) -> None:
+def test_our_file_is_removed_when_certificates_are_added_later(tmp_path: Path) -> None:
     (tmp_path / "reg.example").mkdir()
     configure(ConfigureOptions(tmp_path))
     put(tmp_path, "reg.example/ca.crt", "PEM")
@@ -384,7 +384,7 @@ def test_links_are_followed_and_stay_links(tmp_path: Path) -> None:
     assert tree(tmp_path) == original
 
 
-def test_a_link_to_nothing_is_told_and_left_alone(tmp_path: Path) -> None:
+def test_a_dangling_link_is_reported_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "reg.example").mkdir()
     (tmp_path / "reg.example/hosts.toml").symlink_to("nothing.toml")
     original = tree(tmp_path)
@@ -398,7 +398,7 @@ def test_hidden_directories_are_no_registries(tmp_path: Path) -> None:
     assert outcome(configure(ConfigureOptions(tmp_path)), tmp_path) == {"_default/hosts.toml": Action.CREATED}
 
 
-def test_what_another_mirror_put_aside_is_no_registry(tmp_path: Path) -> None:
+def test_the_backup_directory_of_another_mirror_is_not_a_registry(tmp_path: Path) -> None:
     (tmp_path / "_backup/docker.io").mkdir(parents=True)
     file = tmp_path / "_backup/hosts.toml"
     file.write_text("# mine\n")
@@ -422,7 +422,7 @@ def test_mode_and_owner_stay(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("again", ["configure", "cleanup"])
-def test_what_an_interrupted_run_left_is_removed(tmp_path: Path, again: str) -> None:
+def test_temporary_files_of_an_interrupted_run_are_removed(tmp_path: Path, again: str) -> None:
     root = tmp_path / "certs.d"
     put(root, "reg.example/.skvaller-new-1234", "half")
     put(root, ".skvaller-new-1234/hosts.toml", "half")
@@ -472,7 +472,7 @@ def test_options_that_cannot_be_written_are_refused(mirror: str, registries: dic
         ConfigureOptions(Path("/nowhere"), mirror, registries)
 
 
-def test_a_change_reads_as_a_line() -> None:
+def test_a_change_is_printed_as_one_line() -> None:
     assert str(Change(Path("/a/hosts.toml"), Action.CREATED)) == "created: /a/hosts.toml"
     assert str(Change(Path("/a/hosts.toml"), Action.FAILED, "why")) == "failed: /a/hosts.toml (why)"
 

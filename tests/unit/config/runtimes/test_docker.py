@@ -125,7 +125,7 @@ def test_a_hosts_toml_of_the_operator_is_not_replaced(tmp_path: Path) -> None:
     assert hosts(tmp_path, "a.test:5000")["server"] == "https://b.test"
 
 
-def test_flags_of_dockerd_count_beside_its_file(tmp_path: Path) -> None:
+def test_flags_of_dockerd_apply_together_with_its_file(tmp_path: Path) -> None:
     file = tmp_path / "other.json"
     file.write_text('\ufeff{"insecure-registries": ["a.test:5000"]}\r\n')
     config = read_config(["-H", "fd://", f"--config-file={file}", "--registry-mirror", "https://cache.test/", ""])
@@ -184,7 +184,7 @@ async def test_a_pull_that_fails_raises(tmp_path: Path, answer: bytes, error, wo
             await Docker(tmp_path / "s").pull("app:v1")
 
 
-def test_the_capability_referrers_follows_dockers_version_and_containerd_leaves_it_alone(tmp_path: Path) -> None:
+def test_the_referrers_capability_follows_dockers_version_and_configuring_containerd_keeps_it(tmp_path: Path) -> None:
     config = DockerConfig(mirrors=("https://cache.test",))
     for version, is_named in (
         ("28.5.2", False),

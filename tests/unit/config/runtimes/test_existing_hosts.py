@@ -1,4 +1,4 @@
-"""What an operator had set in hosts.toml is how the agent goes upstream, in every form that containerd knows."""
+"""The agent reaches registries as the operator's hosts.toml files say, in every form that containerd supports."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_certificates_are_found_beside_the_file(
     assert endpoint.client_certificates == tuple((directory / a, directory / b if b else None) for a, b in client)
 
 
-def test_a_server_of_every_registry_is_asked_in_the_place_of_each(directory: Path) -> None:
+def test_the_server_of_default_replaces_every_registry(directory: Path) -> None:
     taken = read(f'server = "https://all.corp"\n[host."{CACHE}"]', directory, "_default")
     endpoints = Registries({}, {"_default": taken}).endpoints("ghcr.io")
     assert [(each.url, each.is_proxy) for each in endpoints] == [(CACHE, False), ("https://all.corp", True)]
@@ -195,7 +195,7 @@ async def test_a_registry_is_asked_for_what_its_capabilities_allow(
         ("docker.io", "https://mirror.gcr.io", True),
     ],
 )
-def test_a_server_with_another_name_is_told_which_registry_is_meant(
+def test_a_server_with_another_name_gets_the_registry_as_a_parameter(
     name: str, server: str, is_proxy: bool, directory: Path
 ) -> None:
     registries = Registries({}, {name: read(f'server = "{server}"', directory, name)})
@@ -203,7 +203,7 @@ def test_a_server_with_another_name_is_told_which_registry_is_meant(
     assert itself.is_proxy == is_proxy
 
 
-def test_settings_for_every_registry_go_with_each(directory: Path) -> None:
+def test_settings_of_default_apply_to_every_registry(directory: Path) -> None:
     registries = Registries({}, {"_default": read('ca = "ca.pem"', directory, "_default")})
     expected = Endpoint("https://ghcr.io", ca_files=(directory / "ca.pem",))
     assert registries.endpoints("ghcr.io") == (expected,)
@@ -280,7 +280,7 @@ def test_after_configure_the_agent_asks_the_hosts_that_were_there_before(tmp_pat
         f'[host."{CACHE}"]\ncapabilities = [1]',
     ],
 )
-def test_what_cannot_be_read_is_told_and_left_out(
+def test_unreadable_files_are_logged_and_ignored(
     text: str | bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "registry.corp" / "hosts.toml"
@@ -292,7 +292,7 @@ def test_what_cannot_be_read_is_told_and_left_out(
 
 @pytest.mark.parametrize("key", ["capabilities", "ca", "client", "header", "override_path", "skip_verify", "server"])
 @pytest.mark.parametrize("value", ["true", "1", "2.5", '"x"', "[]", "[1, [true, {}]]", "{a = [{}]}", "1979-05-27"])
-def test_no_value_of_a_key_keeps_the_agent_from_the_other_files(key: str, value: str, tmp_path: Path) -> None:
+def test_an_invalid_value_in_one_file_does_not_affect_the_others(key: str, value: str, tmp_path: Path) -> None:
     for name, text in {
         "a.corp": f'{key} = {value}\n[host."{CACHE}"]\n',
         "b.corp": f'[host."{CACHE}"]\n{key} = {value}\n',

@@ -1,4 +1,4 @@
-"""Whenever `configure` or `cleanup` is killed, the next run makes up for it, and clean-up leaves what was there."""
+"""Wherever `configure` or `cleanup` is killed, the next run repairs the files, and `cleanup` restores them."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from mirror.config.runtimes.podman import RegistriesConf
 from tests.unit.config.runtimes.test_containerd import put, tree
 
 STEPS = ("write", "fsync", "replace", "rename", "unlink", "rmdir", "mkdir")
-"""What changes the disk; the process is killed right after one of them, the n-th of all."""
+"""The calls that change the disk. The process is killed right after the n-th of them."""
 
 KILLED = 137
 
 
 def work(root: Path) -> None:
-    """All that `skvaller configure` can do: new directories, a file that is changed, one that is put back."""
+    """A `skvaller configure` that creates directories, changes one file and restores another."""
     containerd.configure(ConfigureOptions(root / "etc/certs.d", registries={"new.example": None}))
     containerd.configure(ConfigureOptions(root / "etc/new/deep/certs.d", registries={"docker.io": None}))
     podman.configure(RegistriesConf(root / "etc/containers/registries.conf", "http://127.0.0.1:29990", ["docker.io"]))
@@ -36,7 +36,7 @@ def undo(root: Path) -> None:
 
 
 def killed_after(number: int, doing: Callable[[Path], None], root: Path) -> bool:
-    """Do it in a process that is killed after so many steps; whether it was."""
+    """Do the work in a process that is killed after a number of steps, and return whether it was killed."""
     child = os.fork()
     if child == 0:
         left = number
@@ -63,9 +63,7 @@ def killed_after(number: int, doing: Callable[[Path], None], root: Path) -> bool
 
 
 @pytest.mark.parametrize("doing", [work, undo], ids=["configure", "cleanup"])
-def test_a_run_that_is_killed_between_two_steps_leaves_nothing_that_the_next_does_not_mend(
-    tmp_path: Path, doing: Callable[[Path], None]
-) -> None:
+def test_the_next_run_repairs_whatever_a_killed_run_left(tmp_path: Path, doing: Callable[[Path], None]) -> None:
     before = tmp_path / "before"
     put(before, "etc/certs.d/reg.example/hosts.toml", 'server = "https://reg.example"')
     put(before, "etc/containers/registries.conf", '[[registry]]\nprefix = "docker.io"\n')

@@ -1,4 +1,4 @@
-"""nerdctl looks for a registry's directory under another name than containerd: a link leads it there."""
+"""nerdctl looks for a registry's directory under another name than containerd does, and finds it through a link."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""podman's registries.conf: a drop-in of our own that repeats what is there with the mirror added, and no more."""
+"""The drop-in for podman's registries.conf repeats the operator's tables, and adds only the mirror."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ours(registry: str) -> dict[str, Any]:
     return {"location": f"127.0.0.1:29990/{registry}", "insecure": True}
 
 
-# What is configured before, which registries are named, and what the drop-in then says.
+# The existing configuration, the named registries, and the expected drop-in.
 
 SITUATIONS: dict[str, tuple[str, list[str], list[dict[str, Any]]]] = {
     "nothing": (
@@ -132,7 +132,7 @@ SITUATIONS: dict[str, tuple[str, list[str], list[dict[str, Any]]]] = {
 
 
 @pytest.mark.parametrize(("before", "registries", "after"), SITUATIONS.values(), ids=SITUATIONS.keys())
-def test_the_drop_in_repeats_what_counts_with_the_mirror_first(
+def test_the_drop_in_repeats_the_tables_in_effect_with_the_mirror_first(
     tmp_path: Path, before: str, registries: list[str], after: list[dict[str, Any]]
 ) -> None:
     file = put(tmp_path, "containers/registries.conf", f'unqualified-search-registries = ["docker.io"]\n{before}')
@@ -147,7 +147,7 @@ def test_the_drop_in_repeats_what_counts_with_the_mirror_first(
     assert cleanup(file) == []
 
 
-def test_what_other_drop_ins_say_counts_in_their_order(tmp_path: Path) -> None:
+def test_other_drop_ins_apply_in_their_order(tmp_path: Path) -> None:
     file = put(tmp_path, "registries.conf", '[[registry]]\nprefix = "docker.io"\nlocation = "a.example"\n')
     put(tmp_path, "registries.conf.d/50.conf", '[[registry]]\nprefix = "docker.io"\nlocation = "b.example"\n')
     put(tmp_path, "registries.conf.d/60.txt", '[[registry]]\nprefix = "docker.io"\nlocation = "c.example"\n')
@@ -159,7 +159,7 @@ def test_what_other_drop_ins_say_counts_in_their_order(tmp_path: Path) -> None:
     assert tree(tmp_path) == original
 
 
-def test_what_a_later_file_has_is_told_and_not_repeated(tmp_path: Path) -> None:
+def test_a_prefix_in_a_later_file_is_reported_and_not_repeated(tmp_path: Path) -> None:
     file = tmp_path / "registries.conf"
     put(
         tmp_path,
@@ -178,7 +178,7 @@ def test_what_a_later_file_has_is_told_and_not_repeated(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ports", [(), (RegistryPort("docker.io", 29996),)], ids=["no ports", "a port"])
 @pytest.mark.parametrize("mode", Mode)
-def test_a_review_tells_when_the_other_files_have_changed(
+def test_a_review_detects_that_the_other_files_have_changed(
     tmp_path: Path, mode: Mode, ports: tuple[RegistryPort, ...]
 ) -> None:
     file = put(tmp_path, "registries.conf", '[[registry]]\nprefix = "docker.io"\n')
@@ -199,7 +199,7 @@ def test_a_review_tells_when_the_other_files_have_changed(
     assert review(file) == replace(found, outdated=False)
 
 
-def test_a_review_says_what_it_cannot_read(tmp_path: Path) -> None:
+def test_a_review_reports_an_unreadable_file(tmp_path: Path) -> None:
     file = tmp_path / "registries.conf"
     configure(RegistriesConf(file, MIRROR, ["docker.io"]))
     put(tmp_path, "registries.conf", "[")
@@ -226,7 +226,7 @@ def test_a_drop_in_that_does_not_say_how_it_was_made_is_outdated(tmp_path: Path,
         ("quay.io", "quay.io", "127.0.0.1:29990/quay.io"),
     ],
 )
-def test_a_registry_that_has_a_port_is_asked_for_there(location: str, registry: str, mirror: str) -> None:
+def test_a_registry_with_its_own_port_uses_that_port(location: str, registry: str, mirror: str) -> None:
     ports = [RegistryPort("docker.io", 29996), RegistryPort("reg.example:5000", 29997)]
     document = {"registry": [{"prefix": registry, "location": location}]}
     text, skipped = text_with_mirror([document], MIRROR, [registry], Mode.PREPEND, ports)
@@ -266,7 +266,7 @@ def test_a_mirror_over_tls_on_ipv6_is_written_as_podman_reads_it() -> None:
         (f"registries.conf.d/{DROP_IN}", "# mine\n", "did not write it"),
     ],
 )
-def test_what_cannot_be_repeated_is_told_and_nothing_is_touched(
+def test_a_value_that_cannot_be_repeated_is_reported_and_nothing_changes(
     tmp_path: Path, name: str, text: str, said: str
 ) -> None:
     put(tmp_path, name, text)
@@ -330,7 +330,7 @@ TABLES = st.fixed_dictionaries(
 
 
 @given(st.lists(TABLES, max_size=4), st.sampled_from(Mode))
-def test_whatever_is_repeated_reads_as_it_was_but_for_the_mirror(tables: list[dict[str, Any]], mode: Mode) -> None:
+def test_repeated_tables_are_unchanged_except_for_the_mirror(tables: list[dict[str, Any]], mode: Mode) -> None:
     try:
         text, _ = text_with_mirror([{"registry": tables}], MIRROR, ["docker.io"], mode)
     except FileTextError:
@@ -365,7 +365,7 @@ def written(conf: Path) -> list[dict[str, Any]]:
     return tables
 
 
-def test_a_file_of_version_1_stays_and_what_it_says_counts(tmp_path: Path) -> None:
+def test_a_file_of_version_1_stays_and_its_settings_still_apply(tmp_path: Path) -> None:
     conf = put_conf(tmp_path, VERSION_1)
     changes = configure(RegistriesConf(conf, MIRROR, ["docker.io", "plain.example", "blocked.example"]))
     assert [change.action for change in changes] == [Action.CREATED, Action.SKIPPED]
@@ -376,7 +376,7 @@ def test_a_file_of_version_1_stays_and_what_it_says_counts(tmp_path: Path) -> No
     assert conf.read_text() == VERSION_1
 
 
-def test_of_equal_prefixes_the_first_goes_on_counting(tmp_path: Path) -> None:
+def test_the_first_of_two_equal_prefixes_still_applies(tmp_path: Path) -> None:
     names = ("docker.io", "other.example")
     pairs = [(name, place) for name in names for place in ("one.example", "two.example")]
     text = "".join(f'[[registry]]\nprefix = "{name}"\nlocation = "{place}"\n' for name, place in pairs)
@@ -388,7 +388,7 @@ def test_of_equal_prefixes_the_first_goes_on_counting(tmp_path: Path) -> None:
     ]
 
 
-def test_localhost_is_not_led_away_since_it_stands_for_all_its_ports(tmp_path: Path) -> None:
+def test_localhost_is_skipped_because_it_matches_all_its_ports(tmp_path: Path) -> None:
     conf = tmp_path / "registries.conf"
     ports = [RegistryPort("localhost:5000", 29996)]
     changes = configure(RegistriesConf(conf, MIRROR, ["localhost", "localhost:5000"], ports=ports))
@@ -410,7 +410,7 @@ docker:
 """
 
 
-def test_signatures_are_looked_for_where_they_were(tmp_path: Path) -> None:
+def test_a_registry_port_gets_the_signature_settings_of_its_registry(tmp_path: Path) -> None:
     conf = put_conf(tmp_path, "")
     put(tmp_path, "registries.d/hub.yaml", SIGNED)
     before = tree(tmp_path)
@@ -430,7 +430,7 @@ def test_signatures_are_looked_for_where_they_were(tmp_path: Path) -> None:
     assert tree(tmp_path) == before
 
 
-def test_signatures_that_cannot_be_understood_keep_podman_where_it_was(tmp_path: Path) -> None:
+def test_unparsable_signature_settings_leave_podman_unconfigured(tmp_path: Path) -> None:
     conf = put_conf(tmp_path, "")
     put(tmp_path, "registries.d/odd.yaml", "docker: {docker.io: {lookaside: x}}\n")
     before = tree(tmp_path)

@@ -1,4 +1,4 @@
-"""What is told within a rehearsal is what is done afterwards, and nothing is written."""
+"""A dry run writes nothing, and reports the same changes as the real run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def check(root: Path, work: Work) -> None:
 
 
 @pytest.mark.parametrize("directories", [1, 2])
-def test_hosts_toml_files(tmp_path: Path, directories: int) -> None:
+def test_a_dry_run_predicts_the_changes_to_hosts_toml_files(tmp_path: Path, directories: int) -> None:
     for name in ("a", "b"):
         put(tmp_path, f"{name}/registry.example/hosts.toml", 'server = "https://registry.example"\n')
     put(tmp_path, f"a/{TEMPORARY_PREFIX}x/hosts.toml", "left behind")
@@ -44,7 +44,9 @@ def test_hosts_toml_files(tmp_path: Path, directories: int) -> None:
 
 @pytest.mark.parametrize("version", [(1, 7), (2, 1)])
 @pytest.mark.parametrize("text", [None, "version = 2\n"])
-def test_containerds_configuration(tmp_path: Path, version: tuple[int, int], text: str | None) -> None:
+def test_a_dry_run_predicts_the_changes_to_containerds_configuration(
+    tmp_path: Path, version: tuple[int, int], text: str | None
+) -> None:
     file = tmp_path / "etc" / "config.toml"
     if text is not None:
         put(tmp_path, "etc/config.toml", text)
@@ -53,7 +55,7 @@ def test_containerds_configuration(tmp_path: Path, version: tuple[int, int], tex
     check(tmp_path, partial(disable, file))
 
 
-def test_podmans_registries(tmp_path: Path) -> None:
+def test_a_dry_run_predicts_the_changes_to_podmans_registries(tmp_path: Path) -> None:
     file = put(tmp_path, "registries.conf", "")
     check(tmp_path, partial(configure_podman, RegistriesConf(file, "http://127.0.0.1:29990", ["docker.io"])))
     check(tmp_path, partial(clean_podman, file))
