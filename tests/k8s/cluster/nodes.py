@@ -51,8 +51,6 @@ class KubeNode:
         self.node = node
         self.name = node.name
         self.disk = node.directory / "disk"
-        self.settings: dict[str, object] = {}
-        """Additional settings for the kubelet, which `join` reads."""
         self._as_installed = as_installed
         self._plane = plane
         self._cgroups = cgroups
@@ -89,7 +87,7 @@ class KubeNode:
         """Start the kubelet, which registers the node with the taint if one is given."""
         node = self.node
         settings = node.directory / "kubelet.json"
-        settings.write_text(json.dumps(self._configuration(dns) | self.settings))
+        settings.write_text(json.dumps(self._configuration(dns)))
         kubeconfig = self._plane.make_kubeconfig(f"system:node:{self.name}", "system:nodes")
         flags = [
             f"--config={settings}",

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import pytest
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from tests.k8s.cluster.cluster import AGENT, MEGABYTE, START_S_MAX, TAINT, kill_agent
 from tests.k8s.cluster.nodes import PAUSE, publish_runnable
 from tests.k8s.tools import CHART
+from tests.lab.api.cri_pb2 import ListImagesRequest, ListImagesResponse
 from tests.lab.process import run
 from tests.lifecycle.versions import source
 from tests.waiting import until
@@ -23,11 +25,8 @@ if TYPE_CHECKING:
 V0_4: Final = "76fb52f5b0081eb829dc1327ba9bb5b7dfeecccb"
 UNINSTALL_S_MAX: Final = 60
 """With the default hosts.cleanupSeconds of 30."""
-COLLECT_ALL_IMAGES: Final = {
-    "imageGCHighThresholdPercent": 1,
-    "imageGCLowThresholdPercent": 0,
-    "imageMinimumGCAge": "1ms",
-}
+PINNED_FIELD: Final = 8
+"""The number of the field `pinned` in the CRI's message `Image`."""
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
@@ -49,22 +48,15 @@ async def test_new_nodes_run_their_pods_during_an_outage_if_they_can_get_the_age
     await cluster.plane.kubectl("scale", "--replicas=2", "deployment/tests")
     await cluster.deployed(2)
 
-    # The agent's image is preloaded and pinned, and all registries are down. The kubelet deletes all other images.
-    preloaded = await cluster.boot_node()
-    unpinned = await cluster.registry.publish("lib/unpinned:1", [MEGABYTE])
-    agent = f"{cluster.registry.name}/{AGENT}"
-    for image in (f"{cluster.registry.name}/{PAUSE}", unpinned.name):
-        await preloaded.node.pull(image)
+    # The agent's image is preloaded and pinned, and all registries are down.
+    preloaded, agent = await cluster.boot_node(), f"{cluster.registry.name}/{AGENT}"
+    await preloaded.node.pull(f"{cluster.registry.name}/{PAUSE}")
     await preloaded.node.pull(agent, via="ctr")
+    assert not await is_pinned(preloaded, agent)
     await preloaded.node.ctr("images", "label", agent, "io.cri-containerd.pinned=pinned")
+    await until(lambda: is_pinned(preloaded, agent))
     await cluster.registry.stop()
-    preloaded.settings = COLLECT_ALL_IMAGES
     await cluster.join([preloaded], TAINT)
-
-    async def is_collected() -> bool:
-        return unpinned.name not in await preloaded.node.images()
-
-    await until(is_collected, 2 * START_S_MAX)  # a kubelet collects when it starts, and every five minutes
     await cluster.plane.kubectl("scale", "--replicas=3", "deployment/tests")
     await cluster.deployed(3)
 
@@ -99,6 +91,13 @@ async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_and_all_it
     await until(lambda: cluster.certs()[alive.name] == before[alive.name], START_S_MAX)
     assert not (await plane.get("jobs"))["items"]
     assert [await expires(each) for each in cluster.nodes] == [{"skvaller": True}] * 2
+
+
+async def is_pinned(node: KubeNode, name: str) -> bool:
+    """Whether containerd tells the kubelet never to collect an image."""
+    images = (await node.node.cri("ListImages", ListImagesRequest(), ListImagesResponse)).images
+    fields = [field for image in images if name in image.repo_tags for field in UnknownFieldSet(image)]
+    return any(field.field_number == PINNED_FIELD and field.data for field in fields)
 
 
 async def expires(node: KubeNode) -> dict[str, bool]:
