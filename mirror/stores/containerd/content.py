@@ -89,7 +89,7 @@ class ContentDirectory:
         self.sizes: dict[Digest, int] = {}
         """The sizes that are known to be right, because containerd verified the object when it committed it."""
         self._damaged: dict[Digest, _State] = {}  # with their state when the damage was found
-        self._inspections: dict[Digest, asyncio.Task[None]] = {}
+        self._doubted: dict[Digest, asyncio.Task[None]] = {}
         self._quiet: asyncio.Timeout | None = None
         self._withdrew = False
         self._watched: _Watched | None = None
@@ -181,9 +181,9 @@ class ContentDirectory:
 
     def doubt(self, digest: Digest) -> None:
         """Verify a file in the background after a read error or a suspicious size, and withdraw it if it is damaged."""
-        if digest not in self._inspections:
-            task = self._inspections[digest] = asyncio.create_task(self._inspect(digest))
-            task.add_done_callback(lambda _: self._inspections.pop(digest))
+        if digest not in self._doubted:
+            task = self._doubted[digest] = asyncio.create_task(self._inspect(digest))
+            task.add_done_callback(lambda _: self._doubted.pop(digest))
 
     def withdraw(self, digest: Digest, reason: str, state: _State | None = None) -> None:
         """Treat an object as missing until its file differs from `state` and has the right bytes."""
