@@ -111,15 +111,15 @@ def test_every_node_gets_all_pieces_although_uploads_break_off(seed):
         assert now < 1000 * PAUSE_S_MAX, "the rollout makes no progress"
         for node in rng.sample(list(herd.values()), len(herd)):
             for piece, name in list(node.coming.items()):
-                arrival, uploader = node.pieces.coming[piece], herd[name]
-                given = uploader.pieces.coming.get(piece)
-                has = arrival.size if uploader.pieces.here >> piece & 1 else given.have if given else arrival.have
+                arrival, peer = node.pieces.coming[piece], herd[name]
+                given = peer.pieces.coming.get(piece)
+                has = arrival.size if peer.pieces.here >> piece & 1 else given.have if given else arrival.have
                 assert has >= arrival.have, "the uploader has less than its downloader"
                 arrival.have = min(has, arrival.have + rng.choice([0, 40, PIECE_BYTES]))
                 if arrival.have == arrival.size or rng.random() < 0.1:
                     del node.coming[piece]
-                    uploader.uploader.end(Upload("it", piece, 0), arrived=arrival.have == arrival.size)
-                    uploader.pieces.check()
+                    peer.uploader.end(Upload("it", piece, 0), arrived=arrival.have == arrival.size)
+                    peer.pieces.check()
                     if node.pieces.end(piece):
                         node.downloader.got(name)
                     node.pieces.check()
@@ -128,9 +128,9 @@ def test_every_node_gets_all_pieces_although_uploads_break_off(seed):
                 wanted = node.pieces.wanted(WINDOW)
                 if isinstance(whom, float) or not wanted.bits:
                     break
-                uploader = herd[whom]
-                answer = uploader.uploader.answer([("it", wanted)], now)
-                assert uploader.uploader.uploads <= UPLOADS_MAX
+                peer = herd[whom]
+                answer = peer.uploader.answer([("it", wanted)], now)
+                assert peer.uploader.uploads <= UPLOADS_MAX
                 if not isinstance(answer, Upload):
                     assert isinstance(answer, Full | Nothing)
                     node.downloader.refused(now)
@@ -141,8 +141,8 @@ def test_every_node_gets_all_pieces_although_uploads_break_off(seed):
                 )
                 node.coming[answer.piece] = whom
                 node.downloader.began()
-                uploader.uploader.contacts.hear([node.name])
-                node.downloader.contacts.hear(uploader.uploader.contacts.some(4, node.name))
+                peer.uploader.contacts.hear([node.name])
+                node.downloader.contacts.hear(peer.uploader.contacts.some(4, node.name))
     for node in herd.values():
         for piece in list(node.coming):
             herd[node.coming.pop(piece)].uploader.end(Upload("it", piece, 0), arrived=False)

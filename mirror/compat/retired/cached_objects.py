@@ -1,4 +1,4 @@
-"""Released methods that open an object without waiting. Each returns None if `open` has to decide."""
+"""Released methods that open a cached object without blocking. Each returns None if the caller must use `open`."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
 
 class PromptSource(Source, Protocol):
-    """A source that knows at once what it has at hand."""
+    """A source that can open cached objects without blocking."""
 
     def at_hand(self, request: Request) -> Content | None:
-        """An object by digest that can be given without waiting for anything; None when `open` has to tell."""
+        """Open an object by digest if that needs no waiting. Return None if the caller must use `open`."""
         ...
 
 
@@ -51,7 +51,7 @@ def containerd_at_hand(self: ContainerdStore, request: Request) -> Content | Non
 
 
 def open_at_hand(self: ContentDirectory, digest: Digest) -> int | None:
-    """`ContentDirectory.open_at_hand`: the descriptor of an object that is known to be whole."""
+    """`ContentDirectory.open_at_hand`: open an object that is known to be complete, and return its descriptor."""
     size = self.sizes.get(digest)
     if size is None or digest in self._damaged or self.lacks(digest):
         return None
@@ -129,17 +129,17 @@ def _blob(file: int, size: int, request: Request, broke_off: Callable[[], None] 
 
 
 def pull_at_hand(self: Pull, request: Request) -> Content | None:
-    """What the store can open without waiting."""
+    """`Pull.at_hand`: open an object if the store can do so without waiting."""
     return None if self._store_fallback.lacks(request.digest) else cast("PromptSource", self._store).at_hand(request)
 
 
 def transfers_at_hand(self: Transfers, request: Request) -> Content | None:
-    """A small verified object that is still in memory."""
+    """`Transfers.at_hand`: open a small verified object that is still in memory."""
     return self._small.open((request.repository.registry, request.kind, request.digest), request)
 
 
 def admission_at_hand(self: Admission, request: Request) -> Content | None:
-    """An object by digest that this node has at hand, and that anybody may have."""
+    """`Admission.at_hand`: open a cached object by digest, if it is mirrored and needs no authorization."""
     policy = self._policy()
     if policy.is_protected(request.repository.registry) or not policy.mirrors(request.repository, request.reference):
         return None
@@ -147,14 +147,16 @@ def admission_at_hand(self: Admission, request: Request) -> Content | None:
 
 
 def switched_at_hand(self: Switched, request: Request) -> Content | None:
-    """A manifest that the store has at hand. Blobs take an upload slot."""
+    """`Switched.at_hand`: open a cached manifest. Blobs are excluded because they need an upload slot."""
     if self._store is None or request.kind is not Kind.MANIFEST or self._refusal(request):
         return None
     return cast("PromptSource", self._store).at_hand(request)
 
 
 def provenance_at_hand(self: Provenance, request: Request) -> Content | None:
-    """As the store does, where it is known already whose an object is."""
+    """`Provenance.at_hand`: open a cached object, unless it is protected and its known origins do not allow the
+    repository.
+    """
     protection = self._protection_for(request)
     if protection and not self._allows(protection, request.repository, self._origins.get(request.digest, frozenset())):
         return None

@@ -43,7 +43,7 @@ async def test_after_a_full_disk_the_only_holder_serves_the_layer_again(lab: Lab
     assert await agent.metric("skvaller_blamed_deliveries_total") == 0
 
 
-async def test_a_client_that_reads_ranges_makes_nobody_suspect(lab: Lab) -> None:
+async def test_a_client_that_reads_ranges_causes_no_suspicion_of_the_holder(lab: Lab) -> None:
     registry, image, layer, agent = await two_nodes(lab)
     registry.forget()
     url = f"http://127.0.0.1:{CLIENT_PORT}/v2/lib/app/blobs/{layer}?ns={registry.name}"

@@ -1,4 +1,4 @@
-"""The data plane in a process of its own, under clients that behave badly for a long time."""
+"""The data path, in its own process, leaks nothing under thousands of clients that abort or read slowly."""
 
 from __future__ import annotations
 
@@ -31,12 +31,14 @@ AT_ONCE = 50
 START_S = 20.0
 SETTLE_S = 10.0
 READER_BYTES_MAX = {"store": 50_000, "relay": 250_000}
-"""What a client that reads next to nothing may cost. (Relays have only so many pipes; the others read their bytes.)"""
+"""The memory that a stalled client may cost. Relays have a limited number of pipes, and buffer for the other
+clients.
+"""
 
 
 @dataclass
 class Process:
-    """A client face as a process, seen from outside."""
+    """A client listener in its own process, observed from outside."""
 
     kind: str
     port: int
@@ -97,7 +99,7 @@ def mirror(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Process]:
 
 @asynccontextmanager
 async def connection(mirror: Process) -> AsyncGenerator[socket.socket]:
-    """A connection with a small receive buffer and a request for the blob on its way."""
+    """Open a connection with a small receive buffer, and send a request for the blob."""
     loop = asyncio.get_running_loop()
     with socket.socket() as client:
         client.setblocking(False)
@@ -108,7 +110,7 @@ async def connection(mirror: Process) -> AsyncGenerator[socket.socket]:
 
 
 async def abort(mirror: Process, number: int) -> None:
-    """Ask, take some bytes or none, and go: with FIN, or with RST."""
+    """Request the blob, read a few bytes or none, and disconnect with FIN or RST."""
     async with connection(mirror) as client:
         if number % 3:
             await asyncio.get_running_loop().sock_recv(client, 1000 * (number % 7) + 1)

@@ -1,4 +1,4 @@
-"""A runtime's pull of many small layers from a registry that is far away."""
+"""The agent fetches small layers from a distant registry before the runtime requests them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents of 0.1.0 and of today in one cluster."""
+"""Agents of release 0.1.0 and current agents work together in one cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MEGABYTE = 1_000_000
 
 
 @pytest.mark.timeout(300)
-async def test_agents_of_the_first_release_and_of_today_get_images_from_each_other(lab: Lab, tmp_path) -> None:
+async def test_agents_of_the_first_release_and_current_ones_get_images_from_each_other(lab: Lab, tmp_path) -> None:
     registry = await lab.add_registry()
     before, today = nodes = await lab.add_nodes(2)
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
@@ -35,7 +35,7 @@ async def test_agents_of_the_first_release_and_of_today_get_images_from_each_oth
 
 
 @pytest.mark.timeout(300)
-async def test_an_agent_of_the_first_release_passes_over_what_others_say_of_images_in_use(lab: Lab, tmp_path) -> None:
+async def test_an_agent_of_the_first_release_ignores_but_forwards_the_keys_of_images_in_use(lab: Lab, tmp_path) -> None:
     registry = await lab.add_registry()
     before, today = nodes = await lab.add_nodes(2)
     await publish_pause(registry, today.directory / "pause")
@@ -50,10 +50,13 @@ async def test_an_agent_of_the_first_release_passes_over_what_others_say_of_imag
     await today.pull(image.name)
     async with observer(lab) as node, pod(today, "one") as one:
         await create_container(today, one, image.name)
-        told = {Use(image.name, image.root.digest).key, *(each.value for each in UseWord if each is not UseWord.NEW)}
+        published = {
+            Use(image.name, image.root.digest).key,
+            *(each.value for each in UseWord if each is not UseWord.NEW),
+        }
 
         async def heard() -> bool:
-            return told <= set(node.keys_in_group(USE_GROUP))
+            return published <= set(node.keys_in_group(USE_GROUP))
 
         await until(heard, 60)
         keys = len(await node.keys_beginning_with(USE_GROUP))

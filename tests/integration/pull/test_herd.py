@@ -1,4 +1,4 @@
-"""Nodes that want the same new image at the same moment, with real containerds and a real registry."""
+"""Several nodes pull the same new image at the same moment, with real containerds and a real registry."""
 
 from __future__ import annotations
 
@@ -27,13 +27,15 @@ class Herd:
     agents: list[Agent]
 
     async def pull(self, image: Image, name: str = "") -> None:
-        """Pull on all nodes at the same time; every one ends with the right image."""
+        """Pull on all nodes at the same time, and assert that each ends with the right image."""
         auth = (ALICE.username, ALICE.password) if self.registry.login else None
         await asyncio.gather(*(node.pull(name or image.name, auth=auth) for node in self.nodes))
         assert [node.content() for node in self.nodes] == [image.objects()] * len(self.nodes)
 
     def copies(self, image: Image, client: str = "") -> float:
-        """How many copies of the image left the registry, to all or to the clients of that name."""
+        """Return how many copies of the image the registry sent, to all clients or to those whose name starts with
+        `client`.
+        """
         sent = {str(digest) for digest in image.objects()}
         bytes_sent = sum(
             exchange.body_bytes
@@ -43,13 +45,13 @@ class Herd:
         return bytes_sent / image.size()
 
     async def slow_down(self) -> None:
-        """Let bytes come to the nodes no faster than over a slow network, so that a pull takes seconds."""
+        """Limit the nodes' downlinks, so that a pull takes seconds."""
         limit = ("rate", f"{DOWNLINK_MBIT}mbit", "burst", "200kb", "latency", "50ms")
         for node in self.nodes:
             await run("tc", "qdisc", "add", "dev", node.link, "root", "tbf", *limit)
 
     async def leader(self, but: Sequence[Agent] = ()) -> Agent:
-        """The first agent that leads a large object."""
+        """Wait until an agent that is not in `but` downloads a large object from the registry, and return it."""
         async with asyncio.timeout(20):
             while True:
                 for agent in self.agents:
@@ -73,7 +75,7 @@ async def test_a_herd_costs_upstream_one_copy(herd: Herd) -> None:
     assert sum(gets) <= 1.1 * len(gets) if herd.registry.login is None else sum(gets) <= NODES * len(gets)
     heads = [each for each in herd.registry.exchanges if each.method == "HEAD" and each.path.endswith("/manifests/v1")]
     assert len([each for each in heads if each.status == 200]) <= 2, (
-        "the tag was explained once, or by two who came late"
+        "the tag was resolved once, or twice if a node came late"
     )
 
 
@@ -82,10 +84,10 @@ async def test_a_herd_that_knows_the_digest_costs_one_copy_as_well(herd: Herd) -
     await herd.pull(image, name=image.pinned)
     assert herd.copies(image) <= 1.05
     served = [each for each in herd.registry.exchanges if str(image.root.digest) in each.path and each.status == 200]
-    assert len(served) == 1, "it was asked for once, by whichever method"
+    assert len(served) == 1, "the manifest was requested once, with HEAD or GET"
 
 
-async def test_a_herd_that_hashes_all_costs_one_copy_as_well(lab: Lab) -> None:
+async def test_a_herd_with_verify_always_costs_one_copy_as_well(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     nodes = await lab.add_nodes(NODES)
     herd = Herd(registry, nodes, await start_agents(nodes, registry, extra=("--verify", "always")))
@@ -94,7 +96,7 @@ async def test_a_herd_that_hashes_all_costs_one_copy_as_well(lab: Lab) -> None:
     assert herd.copies(image) <= 1.05
 
 
-async def test_a_herd_in_two_zones_takes_one_copy_across(lab: Lab) -> None:
+async def test_a_herd_in_two_zones_sends_one_copy_between_the_zones(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(6)
     herd = Herd(registry, nodes, await start_agents(nodes, registry, zones=2, within_s=30))
@@ -110,7 +112,7 @@ async def test_a_herd_in_two_zones_takes_one_copy_across(lab: Lab) -> None:
 
 @pytest.mark.parametrize("herd", [None], indirect=True, ids=["public"])
 @pytest.mark.parametrize(("status", "headers"), [(429, {"Retry-After": "4"}), (503, {"Retry-After": "4"}), (500, {})])
-async def test_a_registry_that_has_had_enough_is_asked_little_and_then_again(
+async def test_a_failing_registry_gets_few_requests_during_the_backoff_and_is_used_afterwards(
     herd: Herd, status: int, headers: dict[str, str]
 ) -> None:
     image = await herd.registry.publish("lib/app:v1", [5 * MEGABYTE])
@@ -119,13 +121,13 @@ async def test_a_registry_that_has_had_enough_is_asked_little_and_then_again(
             tasks.create_task(herd.pull(image))
             await asyncio.sleep(3.5)
             asked = [each for each in herd.registry.exchanges if each.client.startswith("skvaller")]
-            assert 1 <= len(asked) <= 3, "within the time for which it wants to be left alone"
+            assert 1 <= len(asked) <= 3, "few requests during the backoff"
     assert herd.copies(image) <= 1.05
     assert herd.copies(image, "containerd") == 0, "the runtimes were held until it answered"
 
 
 @pytest.mark.parametrize("herd", [ALICE], indirect=True, ids=["bearer"])
-async def test_when_a_leader_is_killed_the_others_go_on_from_what_they_have(herd: Herd) -> None:
+async def test_when_a_leader_is_killed_the_others_resume_from_the_bytes_they_have(herd: Herd) -> None:
     image = await herd.registry.publish("lib/app:v1", [60 * MEGABYTE])
     await herd.slow_down()
     async with asyncio.TaskGroup() as tasks:
@@ -137,7 +139,7 @@ async def test_when_a_leader_is_killed_the_others_go_on_from_what_they_have(herd
         await asyncio.sleep(1)
         await second.process.kill()
     assert herd.copies(image, "skvaller") <= 1.5
-    assert herd.copies(image) <= herd.copies(image, "skvaller") + 2, "only the runtimes of those killed went on alone"
+    assert herd.copies(image) <= herd.copies(image, "skvaller") + 2, "only runtimes with a killed agent fell back"
 
 
 @pytest.mark.parametrize("herd", [None], indirect=True, ids=["public"])

@@ -15,7 +15,9 @@ LAYER_BYTES = 70 * MB
 PULL_S_MAX = 240
 pytestmark = pytest.mark.timeout(400)
 ONE_CONNECTION = ("--registry-connections", "1")
-"""The registry's rate then decides how far the leader is, and a leader that stops has fetched little in advance."""
+"""With one connection the registry's rate decides the leader's progress, and a stopped leader has fetched
+little ahead.
+"""
 
 
 async def start_pull(node, image, share):
@@ -25,7 +27,7 @@ async def start_pull(node, image, share):
 
 
 async def start_late_followers(cluster, tag, followers):
-    """The first node is half done, far beyond its window, when the others start. The registry then trickles."""
+    """Start the followers when the first node is far beyond its spool window. Then slow the registry to a trickle."""
     image = await cluster.registry.publish(f"team/model:{tag}", [LAYER_BYTES])
     [layer], registry = image.layers(), cluster.registry
     registry.connection_bytes_per_s = 30 * MB
@@ -66,7 +68,7 @@ async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_
 
 
 @pytest.mark.parametrize("role", ["leader", pytest.param("relay", marks=pytest.mark.release)])
-async def test_a_slow_node_holds_nobody_back(lab, role):
+async def test_a_slow_node_does_not_hold_back_the_others(lab, role):
     async with ordinary_cluster(lab, nodes=2 if role == "leader" else 3, extra=ONE_CONNECTION) as cluster:
         image, slow = await cluster.registry.publish("team/model:v1", [LAYER_BYTES]), cluster.nodes[-2]
         cluster.registry.connection_bytes_per_s = (20 if role == "leader" else 4) * MB

@@ -1,4 +1,4 @@
-"""Models as OCI artifacts: the commands of the guide to models, with a real oras."""
+"""Runs the commands from the guide to models, which shares models as OCI artifacts, with a real oras."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ AS_MODELKIT = (
 """Arguments that make oras push with the media types of KitOps. Neither Debian nor conda-forge has its own client."""
 
 
-def pages_commands(program: str) -> list[str]:
-    """The commands of the page that begin with a program's name, each once."""
+def guide_commands(program: str) -> list[str]:
+    """Return the guide's commands that start with `program`, without duplicates."""
     found = re.findall(rf"^({program} .*)$", (ROOT / "docs" / "guides" / "models.md").read_text(), re.MULTILINE)
     return list(dict.fromkeys(found))
 
 
-async def typed(node: Node, directory: Path, *commands: str) -> None:
+async def run_in_shell(node: Node, directory: Path, *commands: str) -> None:
     home = directory.with_suffix(".home")
     home.mkdir(parents=True, exist_ok=True)
     directory.mkdir(exist_ok=True)
@@ -40,7 +40,7 @@ async def typed(node: Node, directory: Path, *commands: str) -> None:
 
 
 def publishing(registry: Registry, commands: list[str]) -> list[str]:
-    """The commands of the page that name the registry, for one that has no certificate."""
+    """Return the guide's commands that talk to the registry, adapted to a lab registry without TLS."""
     return [
         command.replace("registry.corp/", f"{registry.address}/") + " --plain-http" * (" push " in command)
         for command in commands
@@ -49,7 +49,7 @@ def publishing(registry: Registry, commands: list[str]) -> list[str]:
 
 
 def fetching(commands: list[str]) -> list[str]:
-    """The commands of the page that name the agent's port."""
+    """Return the guide's commands that talk to the agent's port."""
     return [command for command in commands if f" 127.0.0.1:{PORT}/" in command]
 
 
@@ -66,15 +66,15 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
         await agents[-1].start()
     await all_met(agents)
 
-    commands = pages_commands("oras")
+    commands = guide_commands("oras")
     weights = os.urandom(WEIGHTS)
     made = lab.directory / "made"
     made.mkdir()
     (made / "model.safetensors").write_bytes(weights)
-    await typed(nodes[0], made, *publishing(registry, commands))
+    await run_in_shell(nodes[0], made, *publishing(registry, commands))
 
     one, two = (node.directory / "pulled" for node in nodes)
-    await typed(nodes[0], one, *fetching(commands))
+    await run_in_shell(nodes[0], one, *fetching(commands))
     assert (one / "model.safetensors").read_bytes() == weights
 
     async def known() -> bool:
@@ -85,7 +85,7 @@ async def test_a_second_node_gets_a_model_from_the_first_while_the_registry_is_d
     await until(known, READY_TIMEOUT_S)
     assert registry.bytes_sent() < 1.1 * WEIGHTS
     await registry.stop()
-    await typed(nodes[1], two, *fetching(commands))
+    await run_in_shell(nodes[1], two, *fetching(commands))
     assert (two / "model.safetensors").read_bytes() == weights
 
 
@@ -95,8 +95,8 @@ async def test_machines_that_run_containers_share_a_model_that_containerd_fetche
     registry = await lab.add_registry("registry.corp")
     nodes = await lab.add_nodes(2)
     agents = await start_agents(nodes, registry, extra=("--registry-ports", f"{registry.name}={PORT}"))
-    commands = pages_commands("oras")
-    (fetch,) = pages_commands("ctr")
+    commands = guide_commands("oras")
+    (fetch,) = guide_commands("ctr")
     weights = os.urandom(WEIGHTS)
     made = lab.directory / "made"
     made.mkdir()
@@ -105,19 +105,19 @@ async def test_machines_that_run_containers_share_a_model_that_containerd_fetche
     if form == "ModelKit":
         (made / "Kitfile.json").write_text('{"manifestVersion": "1.0.0", "model": {"path": "model.safetensors"}}')
         push = push.replace("model.safetensors", AS_MODELKIT)
-    await typed(nodes[0], made, push)
+    await run_in_shell(nodes[0], made, push)
     for node in nodes:
-        words = fetch.replace("ctr ", f"ctr --address {node.socket} ", 1).replace(
+        command = fetch.replace("ctr ", f"ctr --address {node.socket} ", 1).replace(
             "/etc/containerd/certs.d", str(node.certs_d)
         )
-        await typed(node, node.directory / "pulled", words, *fetching(commands))
+        await run_in_shell(node, node.directory / "pulled", command, *fetching(commands))
         assert (node.directory / "pulled" / "model.safetensors").read_bytes() == weights
         await all_see(agents, node.content(), node.name, only=False)
     assert registry.bytes_sent() < 1.1 * WEIGHTS
 
 
 @pytest.mark.timeout(600)
-async def test_a_private_model_is_for_those_who_log_in_at_the_port(lab: Lab) -> None:
+async def test_a_private_model_requires_a_login_at_the_agents_port(lab: Lab) -> None:
     login = Login("reader", "open-sesame")
     registry = await lab.add_registry(login=login)
     (node,) = await lab.add_machines(1)
@@ -128,12 +128,12 @@ async def test_a_private_model_is_for_those_who_log_in_at_the_port(lab: Lab) -> 
         flags = f"--plain-http --username {login.username} --password-stdin"
         return f"echo {login.password} | oras login {flags} {place}"
 
-    commands = pages_commands("oras")
+    commands = guide_commands("oras")
     made, pulled = lab.directory / "made", node.directory / "pulled"
     made.mkdir()
     (made / "model.safetensors").write_bytes(b"weights")
-    await typed(node, made, log_in(registry.address), *publishing(registry, commands))
+    await run_in_shell(node, made, log_in(registry.address), *publishing(registry, commands))
     with pytest.raises(CommandError, match=r"(?i)unauthorized"):
-        await typed(node, pulled, *fetching(commands))
-    await typed(node, pulled, log_in(f"127.0.0.1:{PORT}"), *fetching(commands))
+        await run_in_shell(node, pulled, *fetching(commands))
+    await run_in_shell(node, pulled, log_in(f"127.0.0.1:{PORT}"), *fetching(commands))
     assert (pulled / "model.safetensors").read_bytes() == b"weights"

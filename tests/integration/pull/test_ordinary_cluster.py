@@ -1,4 +1,4 @@
-"""Pulls on the ordinary cluster, and that its conditions are as hard as it says."""
+"""Tests pulls on the ordinary cluster, and that the cluster really imposes the conditions that it documents."""
 
 from __future__ import annotations
 

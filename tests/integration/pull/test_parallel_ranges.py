@@ -1,7 +1,7 @@
-"""containerd fetches large layers in parallel ranges, if it is told to (`concurrent_layer_fetch_buffer`, since 2.1).
+"""Tests containerd's own parallel ranges for large layers (`concurrent_layer_fetch_buffer`, since 2.1).
 
-Then every GET has a Range, manifests too, and each chunk of a layer is asked for as "from here to the end" and given
-up when the chunk is there: clients that hang up early are the normal case.
+With that setting every GET has a Range header, also for manifests. containerd requests each chunk of a layer as "from
+here to the end" and disconnects once it has the chunk, so clients that hang up early are the normal case.
 """
 
 from __future__ import annotations

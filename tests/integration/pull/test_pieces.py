@@ -1,4 +1,4 @@
-"""Roll-outs in pieces, on real containerds: beside agents that know none, and with a node that gives wrong ones."""
+"""Rollouts in pieces on real containerds, also next to agents without pieces and with a node that sends wrong ones."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ WRONG = f"""if len(self.positions) > 1_000_000:
             yield b"wrong"
             self.positions = self.positions[5:]
         {RIGHT}"""
-"""As a disk that returns wrong bytes. A store would notice if the test wrote to its file."""
+"""A patch that imitates a disk that returns wrong bytes. The store would notice if the test wrote to its file."""
 UPDATED_S = 5.0
 
 
 async def slow_down(nodes: list[Node]) -> None:
-    """Let bytes come to the nodes so slowly that a pull takes seconds."""
+    """Limit the nodes' downlinks, so that a pull takes seconds."""
     for node in nodes:
         await run("tc", "qdisc", "add", "dev", node.link, "root", "tbf", *LIMIT)
 
@@ -44,7 +44,7 @@ async def test_a_small_zone_without_chains_exchanges_pieces(lab: Lab) -> None:
     assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
-async def test_agents_that_know_no_pieces_share_a_roll_out_with_those_that_do(lab: Lab, tmp_path: Path) -> None:
+async def test_agents_with_and_without_pieces_share_a_rollout(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(6)
     released, today = source(RELEASED, tmp_path), eager(tmp_path / "today")
@@ -66,27 +66,27 @@ async def test_agents_that_know_no_pieces_share_a_roll_out_with_those_that_do(la
     assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
-async def test_the_command_shows_how_much_a_node_has_and_who_gives_it_pieces(lab: Lab, tmp_path: Path) -> None:
-    registry, (giver, taker) = await lab.add_registry(), await lab.add_nodes(2)
+async def test_the_herd_command_shows_a_nodes_progress_and_the_source_of_its_pieces(lab: Lab, tmp_path: Path) -> None:
+    registry, (uploader, downloader) = await lab.add_registry(), await lab.add_nodes(2)
     image = await registry.publish("lib/app:v1", [30 * MEGABYTE])
     [layer] = image.layers()
-    await giver.pull(image.name)
+    await uploader.pull(image.name)
     code = eager(tmp_path, 256 * 1024)
-    agents = await start_agents([giver, taker], registry, extra=("--upload-rate", "1M"), code=code)
-    await all_see(agents, [layer], giver.name)
+    agents = await start_agents([uploader, downloader], registry, extra=("--upload-rate", "1M"), code=code)
+    await all_see(agents, [layer], uploader.name)
 
     async def shown() -> bool:
         printed = await agents[0].command("herd", str(layer), "--registry", registry.name)
-        return bool(re.search(rf"{taker.name} .*[1-9].* of 30.* in pieces from {giver.name}", printed))
+        return bool(re.search(rf"{downloader.name} .*[1-9].* of 30.* in pieces from {uploader.name}", printed))
 
     async with asyncio.TaskGroup() as tasks:
-        pulling = tasks.create_task(taker.pull(image.name))
+        pulling = tasks.create_task(downloader.pull(image.name))
         await until(shown, 25)
         pulling.cancel()
 
 
-@pytest.mark.timeout(400)  # each agent is updated once nobody pulls on its node
-async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_updated_to_know_pieces(
+@pytest.mark.timeout(400)  # each agent is updated only when no pull runs on its node
+async def test_no_pull_fails_or_uses_the_registry_while_agents_are_updated_to_use_pieces(
     lab: Lab, tmp_path: Path
 ) -> None:
     registry = await lab.add_registry()
@@ -115,10 +115,10 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
 
     async def update() -> None:
         for agent in agents:
-            async with free[agent.node.name]:  # else its runtime would ask the registry, as it should
+            async with free[agent.node.name]:  # otherwise its runtime would rightly fall back to the registry
                 await agent.update(today)
                 await all_met(agents)
-            await all_see(agents, [layer], "n1", "n2", only=False)  # before the next of them goes
+            await all_see(agents, [layer], "n1", "n2", only=False)  # before the next holder restarts
         await asyncio.sleep(UPDATED_S)
         await until(lambda: any("comes in pieces" in agent.process.log() for agent in agents), 120)  # two pulls overlap
         updated.set()
@@ -128,7 +128,7 @@ async def test_nothing_fails_and_the_registry_gives_nothing_while_agents_are_upd
     assert copies(registry, image) == 0
 
 
-async def test_wrong_pieces_fail_one_pull_and_their_giver_is_not_asked_again(lab: Lab, tmp_path: Path) -> None:
+async def test_wrong_pieces_fail_one_pull_and_their_uploader_is_not_used_again(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(2)
     right, wrong = eager(tmp_path / "right"), eager(tmp_path / "wrong")

@@ -1,4 +1,6 @@
-"""podman and skopeo at ports that stand for one registry each: public images that want a token, and private ones."""
+"""podman and skopeo pull through per-registry ports (`registry_ports`): public images that need a token, and private
+ones.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +17,11 @@ PORT = 29996
 ALICE = ("alice", "correct horse")
 
 
-async def led_to_the_port(lab: Lab, registry: Registry, rules: str = "") -> tuple[list[Node], list[Agent]]:
-    """Two nodes whose agents stand for the registry at a port; podman and skopeo of the second one are led there.
+async def nodes_with_registry_port(lab: Lab, registry: Registry, rules: str = "") -> tuple[list[Node], list[Agent]]:
+    """Start two nodes whose agents serve the registry at `PORT`, and configure the second one's podman and skopeo for
+    it.
 
-    They know no other place of the registry, so what they pull comes through the agent.
+    Those clients know no other location of the registry, so everything that they pull comes through the agent.
     """
     nodes = await lab.add_nodes(2)
     ports = ("--registry-ports", f"{registry.name}={PORT}")
@@ -34,7 +37,7 @@ async def led_to_the_port(lab: Lab, registry: Registry, rules: str = "") -> tupl
 async def test_a_short_name_of_docker_hub_comes_by_tag_from_upstream_and_from_a_peer(lab: Lab, via: Client) -> None:
     require("podman")
     hub = await lab.add_registry("docker.io", Login(*ALICE, public=True))
-    (one, two), agents = await led_to_the_port(lab, hub)
+    (one, two), agents = await nodes_with_registry_port(lab, hub)
     image = await hub.publish("library/nginx:1.27", [MEGABYTE, 9 * MEGABYTE])
     short = "nginx:1.27" if via == "podman" else image.name  # skopeo takes no short names from a file
     await two.pull(short, via)
@@ -54,15 +57,15 @@ async def test_a_short_name_of_docker_hub_comes_by_tag_from_upstream_and_from_a_
     ("via", "scheme", "rules"),
     [("skopeo", "bearer", ",authorize=upstream"), ("skopeo", "basic", ""), ("podman", "bearer", "")],
 )
-async def test_a_private_image_comes_through_the_port_for_those_who_are_logged_in_there(
+async def test_a_private_image_comes_through_the_port_only_for_clients_that_are_logged_in_there(
     lab: Lab, via: Client, scheme: Scheme, rules: str
 ) -> None:
     require("podman")
-    # No TLS is spoken where these names lead, so past the mirror these clients get nothing. (containerd notes whose an
-    # object is without the port, so what is protected at a port is not shared.)
+    # Nothing serves TLS at these names, so the clients cannot bypass the mirror. The protected registry has no port in
+    # its name, because containerd records origins without the port, which would prevent sharing.
     name = lab.gateway if rules else f"{lab.gateway}:5000"
     registry = await lab.add_registry(name, Login(*ALICE, scheme))
-    (one, two), agents = await led_to_the_port(lab, registry, rules)
+    (one, two), agents = await nodes_with_registry_port(lab, registry, rules)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     await one.pull(image.name, auth=ALICE)
     await all_see(agents, image.objects(), "n1")
@@ -76,9 +79,9 @@ async def test_a_private_image_comes_through_the_port_for_those_who_are_logged_i
     assert registry.bytes_sent() < MEGABYTE, "the layers came from the peer"
 
 
-async def test_the_doctor_sees_where_podman_is_led(lab: Lab) -> None:
+async def test_the_doctor_reports_that_podman_uses_the_mirror(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
-    (_, two), agents = await led_to_the_port(lab, registry)
+    (_, two), agents = await nodes_with_registry_port(lab, registry)
     files = ("--certs-dir", str(two.certs_d), "--containerd-config", str(two.directory / "config.toml"))
-    said = await agents[1].command("doctor", *files, "--registries-conf", str(two.registries_conf))
-    assert "podman asks the mirror for registry.test" in said
+    printed = await agents[1].command("doctor", *files, "--registries-conf", str(two.registries_conf))
+    assert "podman asks the mirror for registry.test" in printed

@@ -1,4 +1,4 @@
-"""Pulls by an agent behind a real forward proxy, from a registry that takes requests from the proxy alone."""
+"""An agent pulls through a real forward proxy, from a registry that accepts requests only from that proxy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.lab.requirements import require
 from tests.repetitions import first_in_ci
 
 LAYERS = [2_000, 200_000, 9_000_000]
-"""One that stays in memory, one that is verified before its first byte goes out, and one that streams."""
+"""One layer that stays in memory, one that is verified before its first byte is sent, and one that is streamed."""
 GATE_PORT = 5100
 LOGIN = Login("alice", "correct horse")
 
@@ -29,7 +29,7 @@ pytestmark = [
 
 @asynccontextmanager
 async def gate(lab: Lab, registry: Registry, scheme: str):
-    """An nginx before the registry that refuses the nodes, and sends those who want a blob on to another port."""
+    """Run an nginx in front of the registry that refuses the nodes, and redirects public blobs to another port."""
     require("nginx")
     directory, host, authority = lab.directory, lab.gateway, trustme.CA()
     authority.cert_pem.write_to_path(directory / "ca.crt")
@@ -85,7 +85,7 @@ async def test_images_come_through_the_proxy_also_after_it_restarts(
                 await proxy.listening(lab.gateway, PORT)
 
 
-async def test_a_wrong_password_costs_no_pull_and_the_log_names_the_proxy_without_it(
+async def test_a_wrong_proxy_password_fails_no_pull_and_the_log_names_the_proxy_but_not_the_password(
     lab: Lab, product: str, scheme: str
 ) -> None:
     registry = await lab.add_registry()
@@ -97,8 +97,8 @@ async def test_a_wrong_password_costs_no_pull_and_the_log_names_the_proxy_withou
     assert node.content() == image.objects()
     assert await agent.metric("skvaller_content_bytes_total", face="client", source="upstream") == 0
     log = (node.directory / "agent.log").read_text()
-    if (product, scheme) != ("tinyproxy", "http"):  # its 401 cannot be told from the registry's
+    if (product, scheme) != ("tinyproxy", "http"):  # its 401 is indistinguishable from the registry's
         assert f"the proxy {lab.gateway}:{PORT}" in log
-    for told in (log, await agent.fetch("metrics"), await agent.command("status")):
-        assert "mistyped" not in told
-        assert b64encode(f"{USER}:mistyped".encode()).decode() not in told
+    for output in (log, await agent.fetch("metrics"), await agent.command("status")):
+        assert "mistyped" not in output
+        assert b64encode(f"{USER}:mistyped".encode()).decode() not in output

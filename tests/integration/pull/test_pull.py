@@ -1,4 +1,6 @@
-"""The whole path of a pull, on real parts: three nodes, each with its containerd and its agent, and a registry."""
+"""Tests the whole path of a pull with real components: a registry, and three nodes with a containerd and an
+agent each.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from tests.lab.node import Client
 
 MEGABYTE = 1_000_000
 FRESH_S = 1.0
-"""The promise for the whole cluster, commit to visible."""
+"""The promised time from a node's commit of an object until the whole cluster sees it."""
 ALICE = Login("alice", "correct horse")
 
 
@@ -37,7 +39,7 @@ class Cluster:
     agents: list[Agent]
 
     async def holds(self, image: Image, *names: str, within_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until all agents know that just these nodes hold the image, and know its tag if any node does."""
+        """Wait until all agents know that exactly these nodes hold the image, and know its tag if any node holds it."""
         await all_see(self.agents, image.objects(), *names, within_s=within_s)
         if names:
             await all_see_tag(self.agents, image.name, image.root.digest, within_s)
@@ -72,7 +74,8 @@ async def test_one_node_pulls_from_upstream_and_the_others_from_it_also_when_ups
 
     await one.pull(image.name, via="cri")
     assert one.content() == image.objects()
-    *_, largest = image.layers()  # it may come in parallel ranges, and the switch to them loses the sockets' buffers
+    # it may come in parallel ranges, and switching to them discards the bytes in the socket buffers
+    *_, largest = image.layers()
     assert {cluster.registry.requests_for(digest) for digest in image.objects() - {largest}} == {1}
     assert cluster.registry.bytes_sent(largest) < 1.25 * sizes[-1]
     await cluster.holds(image, "n1")
@@ -119,7 +122,7 @@ async def test_an_image_in_dockers_format_comes_from_upstream_and_then_from_the_
     assert two.content() == content
 
 
-async def test_a_layer_is_named_within_a_second_and_forgotten_within_a_second(cluster: Cluster) -> None:
+async def test_the_cluster_sees_a_new_or_removed_layer_within_a_second(cluster: Cluster) -> None:
     image = await cluster.registry.publish("lib/app:v1", [MEGABYTE])
     one, two, _ = cluster.nodes
     await one.pull(image.name)
@@ -159,7 +162,7 @@ async def test_a_node_without_its_agent_pulls_from_the_registry(cluster: Cluster
     assert cluster.nodes[0].content() == image.objects()
 
 
-async def test_an_agent_that_comes_back_is_known_for_what_it_has(cluster: Cluster) -> None:
+async def test_a_restarted_agent_advertises_its_content_again(cluster: Cluster) -> None:
     image = await cluster.registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     await cluster.nodes[0].pull(image.name)
     await cluster.holds(image, "n1")
@@ -213,7 +216,8 @@ async def test_skopeo_and_podman_pull_through_the_mirror(cluster: Cluster, via: 
     one, two, _ = cluster.nodes
     await one.pull(image.name)
     await cluster.holds(image, "n1")
-    # Without the lab's own words on where the registry is: a port cannot stand in the path that leads to it.
+    # Remove the lab's own entry for the registry, because its location has a port, which cannot be part of a mirror
+    # path.
     before = "# Nothing special.\n"
     two.registries_conf.write_text(before)
     await cluster.agents[1].configure_podman("registry.test")
@@ -228,7 +232,7 @@ async def test_skopeo_and_podman_pull_through_the_mirror(cluster: Cluster, via: 
     assert [path.name for path in two.registries_conf.parent.iterdir()] == ["registries.conf"]
 
 
-async def test_a_private_image_comes_through_the_mirror_for_those_whom_the_registry_lets_in(lab: Lab) -> None:
+async def test_a_private_image_comes_through_the_mirror_only_for_clients_that_the_registry_authorizes(lab: Lab) -> None:
     registry = await lab.add_registry("private.test", ALICE)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, three = await lab.add_nodes(3)
@@ -238,7 +242,7 @@ async def test_a_private_image_comes_through_the_mirror_for_those_whom_the_regis
     assert one.content() == image.objects()
     assert await agents[0].metric("skvaller_content_bytes_total", face="client", source="upstream") > 10 * MEGABYTE
     for layer in image.layers():
-        assert registry.requests_for(layer) == 1, "the credentials went along at the first request"
+        assert registry.requests_for(layer) == 1, "the first request already carried the credentials"
     await all_see_image(agents, image, "n1")
     for auth in (None, (ALICE.username, "wrong")):
         with pytest.raises(PullError):
@@ -251,7 +255,9 @@ async def test_a_private_image_comes_through_the_mirror_for_those_whom_the_regis
 
 
 @pytest.mark.parametrize("via", ["skopeo", "podman"])
-async def test_skopeo_and_podman_go_to_the_registry_for_what_the_mirror_has_only_in_part(lab: Lab, via: Client) -> None:
+async def test_skopeo_and_podman_fall_back_to_the_registry_for_an_image_that_the_mirror_has_only_in_part(
+    lab: Lab, via: Client
+) -> None:
     require("podman")
     registry = await lab.add_registry("registry.test")
     nodes = await lab.add_nodes(2)
@@ -259,7 +265,8 @@ async def test_skopeo_and_podman_go_to_the_registry_for_what_the_mirror_has_only
     image = await registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     await nodes[0].pull(image.name)
     await all_see(agents, image.objects(), "n1")
-    # As with discarded layers: the node has the manifest, but not what it names. And the agents cannot help.
+    # As with discarded layers, the node has the manifest but not its layers. The agents cannot reach the registry
+    # either.
     for layer in image.layers():
         await nodes[0].ctr("content", "rm", str(layer))
     await nodes[0].collect_garbage()  # only that deletes the files

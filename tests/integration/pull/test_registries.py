@@ -1,7 +1,7 @@
-"""Pulls of real clients from imitations of the registries that people use: see `tests.lab.registries`.
+"""Real clients pull from imitations of popular registries (see `tests.lab.registries`).
 
-podman and skopeo know no other place than the mirror, and what containerd would fall back to is not there: whatever
-comes came through the mirror.
+podman and skopeo know only the mirror, and containerd's fallback address has no server. So every successful pull went
+through the mirror.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.lab.registry import Scheme
 from tests.lab.requirements import require
 
 LAYERS = [200_000, 9_000_000]
-"""One that is verified before its first byte goes out, and one that streams."""
+"""One layer that is verified before its first byte is sent, and one that is streamed."""
 CLIENTS = (("cri", "skopeo"), pytest.param(("podman",), marks=pytest.mark.release))
 """podman pulls with the same library as skopeo."""
 PORT = 29996
@@ -29,7 +29,7 @@ FROM_HERE = {"PYTHONPATH": str(ROOT)}
 
 
 async def publish(lab: Lab, registry: Imitation, repository: str) -> Image:
-    """An image for two architectures."""
+    """Publish an image for two architectures."""
     layout = lab.directory / f"image-{repository.replace('/', '-')}"
     name = f"{registry.name}/{repository}:v1"
     root = await asyncio.to_thread(build, layout, "v1", name, LAYERS, [HERE, "s390x"])
@@ -72,7 +72,7 @@ async def test_clients_get_images_on_the_first_node_and_the_second_also_without_
 
 
 @pytest.mark.parametrize("scheme", ["basic", "bearer"])
-async def test_containerd_logs_in_at_a_cache_that_its_own_files_name(lab: Lab, scheme: Scheme) -> None:
+async def test_containerd_logs_in_at_a_cache_that_its_hosts_toml_names(lab: Lab, scheme: Scheme) -> None:
     registry = await lab.add_registry("registry.test")
     cache = await lab.add_registry("cache.test", Login(USER, PASSWORD, scheme))
     image = await cache.publish("lib/app:v1", LAYERS)
@@ -105,6 +105,6 @@ async def test_credentials_of_containerd_never_reach_the_agent_and_the_doctor_sa
     assert node.content() == image.objects()
     assert await agent.metric("skvaller_content_bytes_total", face="client", source="upstream") == 0
     places = ("--certs-dir", str(node.certs_d), "--containerd-config", str(node.directory / "config.toml"))
-    said = await node.run("sh", "-c", f"{shlex.join([*COMMAND, 'doctor', *places])}; true", environment=FROM_HERE)
-    assert f"credentials for {registry.address}" in said
-    assert "imagePullSecrets" in said
+    printed = await node.run("sh", "-c", f"{shlex.join([*COMMAND, 'doctor', *places])}; true", environment=FROM_HERE)
+    assert f"credentials for {registry.address}" in printed
+    assert "imagePullSecrets" in printed

@@ -1,4 +1,4 @@
-"""A registry behind a real nginx, with certificates that `openssl` made: what containerd accepts, the agent accepts.
+"""The agent accepts the same TLS setups as containerd, tested against a real nginx with certificates from `openssl`.
 
 The client runs on uvloop, as in an agent.
 """

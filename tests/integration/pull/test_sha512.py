@@ -1,6 +1,6 @@
-"""Images whose digests are by sha512: what a containerd can do with them, it can do through the mirror.
+"""Images with sha512 digests work through the mirror wherever they work with containerd alone.
 
-docker-registry has no such images, so the registry is olareg. containerd commits them since 2.3.
+docker-registry does not support such images, so the registry is olareg. containerd can commit them since 2.3.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.containerd2
 
 REPOSITORY = Repository.parse("registry.test", "lib/app")
 LAYER_BYTES = (100_000, 9_000_000)
-"""One that is verified before it is given, and one that is too large for that."""
+"""One layer that is verified before it is served, and one that is too large for that."""
 
 
 def build() -> tuple[dict[Digest, bytes], bytes]:
@@ -69,7 +69,9 @@ async def registry_url(lab: Lab, tmp_path: Path) -> AsyncIterator[str]:
 
 
 @pytest.mark.timeout(900)  # olareg is built at the first run
-async def test_what_a_containerd_takes_by_sha512_it_takes_through_the_mirror_too(lab: Lab, registry_url: str) -> None:
+async def test_a_sha512_image_pulls_through_the_mirror_exactly_when_it_pulls_directly(
+    lab: Lab, registry_url: str
+) -> None:
     blobs, manifest = build()
     digest = Digest.of(manifest, "sha512")
     await olareg.push(f"{registry_url}/v2/{REPOSITORY.name}", blobs, {str(digest): (OCI_MANIFEST, manifest)})

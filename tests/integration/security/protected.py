@@ -1,4 +1,4 @@
-"""Agents that protect a private registry."""
+"""Starts agents that protect a private registry."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ RULE = '[registries."private.test"]\nauthorize = "upstream"\n'
 
 
 def flags(node: Node, store: str, file: str = "", places: Sequence[str] = ()) -> list[str | Path]:
-    """How an agent is started: with this store and this file, and with registries that are at other places."""
-    words: list[str | Path] = ["--registries", " ".join(places)]
+    """Return an agent's flags for this store, the settings text `file`, and the registry locations `places`."""
+    arguments: list[str | Path] = ["--registries", " ".join(places)]
     if store == "oci-layout":
-        words += ["--store", store, "--layout-dir", node.directory / "layout", "--spool-dir", node.directory]
+        arguments += ["--store", store, "--layout-dir", node.directory / "layout", "--spool-dir", node.directory]
     if file:
         written = node.directory / "skvaller.toml"
         written.write_text(file)
-        words += ["--config", written]
-    return words
+        arguments += ["--config", written]
+    return arguments
 
 
 async def start(node: Node, extra: Sequence[str | Path], seed: Node | None = None, code: Path | None = None) -> Agent:

@@ -16,7 +16,9 @@ from tests.lab import Node
 
 
 async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int, str]:
-    """Ask a node's agent as its runtime would, or a pod's job agent as a job would; the status and the head."""
+    """Send a request to a node's agent as a runtime would, or to a job agent as a job would. Return status and
+    headers.
+    """
     listener = f"{node.address}:{MIRROR_PORT}" if node.is_pod else "127.0.0.1:29990"
     url = f"http://{listener}/v2/{path}?ns={registry}"
     accept = "Accept: application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json"
@@ -27,7 +29,9 @@ async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int,
 
 @asynccontextmanager
 async def registry_that_says_yes(host: str, port: int, image: dict[str, bytes]) -> AsyncGenerator[list[str]]:
-    """Says to everybody that it has whatever they ask for, and gives one image's own objects, by tag or digest."""
+    """Run a registry that answers every HEAD with 200, and serves only the objects in `image`. Yield its
+    request log.
+    """
     asked: list[str] = []
 
     async def answer(request: web.Request) -> web.Response:

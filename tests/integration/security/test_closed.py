@@ -1,4 +1,6 @@
-"""What a stranger and a wrong request get from a running agent: the right answer or a counted drop, and it lives."""
+"""A running agent answers invalid requests and non-members with the right error or a counted drop, and keeps
+running.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ async def pair(lab: Lab) -> AsyncGenerator[tuple[Lab, list[Agent]]]:
 
 
 async def ask(node: Node, path: str, *options: str) -> int:
-    """The status that a client on the node gets at the client face."""
+    """Return the status that a client on the node gets from the client port."""
     url = f"http://127.0.0.1:29990{path}"
     output = await node.run("curl", "--silent", "--max-time", "20", "--path-as-is", "-o", "/dev/null", *options,
                             "-w", "%{http_code}", url)  # fmt: skip
@@ -64,7 +66,7 @@ async def test_wrong_requests_get_the_right_status(pair: tuple[Lab, list[Agent]]
     assert await agents[0].metric("skvaller_refused_requests_total", face="client", reason="host") == 2
 
 
-async def test_the_client_face_is_not_there_for_other_machines(pair: tuple[Lab, list[Agent]]) -> None:
+async def test_other_machines_cannot_connect_to_the_client_port(pair: tuple[Lab, list[Agent]]) -> None:
     lab, _ = pair
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(lab.node(1).address, 29990)
@@ -84,7 +86,9 @@ async def test_probes_are_answered_without_peers_and_only_to_this_machine(lab: L
     await agent.process.stop()
 
 
-async def test_a_manifest_of_ten_megabytes_sends_the_runtime_on(pair: tuple[Lab, list[Agent]]) -> None:
+async def test_a_manifest_of_ten_megabytes_gets_503_so_that_the_runtime_falls_back(
+    pair: tuple[Lab, list[Agent]],
+) -> None:
     lab, agents = pair
 
     async def huge(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -97,7 +101,7 @@ async def test_a_manifest_of_ten_megabytes_sends_the_runtime_on(pair: tuple[Lab,
     server = await asyncio.start_server(huge, lab.gateway, 6000)
     async with server:
         path = f"/v2/lib/app/manifests/sha256:{'0' * 64}?ns={lab.gateway}:6000"
-        # Registries are spoken to over TLS unless the operator says otherwise: here nobody did.
+        # The agent uses TLS for a registry unless the operator configures otherwise, which is not the case yet.
         assert await ask(lab.node(1), path) == 503
         await agents[0].process.stop()
         agent = Agent(lab.node(1), "", (), extra=("--registries", f"{lab.gateway}:6000=http://{lab.gateway}:6000"))
@@ -110,12 +114,12 @@ async def test_a_manifest_of_ten_megabytes_sends_the_runtime_on(pair: tuple[Lab,
 
 async def test_garbage_on_the_gossip_and_peer_ports_is_dropped(pair: tuple[Lab, list[Agent]]) -> None:
     lab, agents = pair
-    chance = random.Random(5)
+    rng = random.Random(5)
     greeting = bytes([255, 0, 0, 0, 0, 0, 0, 0, 1, 127, 3])
     for port in (29991, 29992, 29993):
         for start in (b"", b"GET / HTTP/1.1\r\n\r\n", greeting, greeting + bytes(53)):
             reader, writer = await asyncio.open_connection(lab.node(1).address, port)
-            writer.write(start + chance.randbytes(50_000))
+            writer.write(start + rng.randbytes(50_000))
             with suppress(TimeoutError, ConnectionError):
                 await writer.drain()
                 async with asyncio.timeout(0.3):
@@ -125,7 +129,7 @@ async def test_garbage_on_the_gossip_and_peer_ports_is_dropped(pair: tuple[Lab, 
 
 
 @asynccontextmanager
-async def peer_face(node: Node) -> AsyncGenerator[aiohttp.ClientSession]:
+async def peer_session(node: Node) -> AsyncGenerator[aiohttp.ClientSession]:
     async with aiohttp.ClientSession(f"http://{node.address}:29991") as session:
         yield session
 
@@ -133,16 +137,16 @@ async def peer_face(node: Node) -> AsyncGenerator[aiohttp.ClientSession]:
 async def test_the_peer_port_serves_members_only(pair: tuple[Lab, list[Agent]]) -> None:
     lab, agents = pair
     for headers in ({}, {"Skvaller-Mac": "0" * 64}, {"Skvaller-Mac": "x"}):
-        async with peer_face(lab.node(1)) as session, session.get(URL("/v2/"), headers=headers) as response:
+        async with peer_session(lab.node(1)) as session, session.get(URL("/v2/"), headers=headers) as response:
             assert response.status == 403
     assert await agents[0].metric("skvaller_refused_requests_total", face="peer") == 3
 
 
 async def test_agents_with_another_secret_or_none_stay_out(pair: tuple[Lab, list[Agent]]) -> None:
     lab, agents = pair
-    async with observer(lab, secret=os.urandom(32)) as stranger:
+    async with observer(lab, secret=os.urandom(32)) as outsider:
         await asyncio.sleep(2)
-        assert stranger.members() == []
+        assert outsider.members() == []
     assert await agents[0].metric("skvaller_gossip_members_normal") == 1
 
     async def refused() -> bool:
@@ -151,15 +155,15 @@ async def test_agents_with_another_secret_or_none_stay_out(pair: tuple[Lab, list
     await until(refused, 5)
     async with observer(lab, secret=SECRET) as member:
 
-        async def let_in() -> bool:
+        async def has_joined() -> bool:
             return len(member.members()) == 2
 
-        await until(let_in, 10)
+        await until(has_joined, 10)
 
 
 async def test_an_agent_without_a_secret_is_refused_any_address_but_loopback(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mirror", "serve", "--address", "0.0.0.0", "--layout-dir", str(tmp_path)]
     process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
-    _, said = await asyncio.wait_for(process.communicate(), 20)
+    _, errors = await asyncio.wait_for(process.communicate(), 20)
     assert process.returncode == 2
-    assert b"secret_file" in said
+    assert b"secret_file" in errors

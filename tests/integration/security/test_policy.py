@@ -1,4 +1,6 @@
-"""What the operator wants of registries, on real parts: who gets a private image, how fresh a tag is, what is off."""
+"""Tests the per-registry rules with real components: access to private images, freshness of tags, and the kill
+switch.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +30,11 @@ ALICE = Login("alice", "correct horse")
 RIGHT = (ALICE.username, ALICE.password)
 WRONG = (ALICE.username, "wrong")
 TTL_S = 15
-"""Longer than a push and a few questions take."""
+"""Longer than a push and a few requests take."""
 
 
 def set_for(registry: Registry, rules: str) -> tuple[str, str]:
-    """The flags that set rules for a registry."""
+    """Return the flags that set rules for a registry."""
     return ("--registries", f"{registry.name}={registry.url},{rules}")
 
 
@@ -50,7 +52,7 @@ async def test_every_node_serves_a_private_image_only_to_clients_that_the_regist
             for kind in ("manifests", "blobs"):
                 status, head = await ask(node, f"team/app/{kind}/{digest}", registry.name)
                 assert status == 401, f"{kind}/{digest} without credentials on {node.name}: {head}"
-                assert "repository:team/app:pull" in head, "the challenge comes whole"
+                assert "repository:team/app:pull" in head, "the challenge includes its scope"
     for name in (image.name, image.pinned):
         for auth in (None, WRONG):
             with pytest.raises(PullError):
@@ -64,7 +66,7 @@ async def test_every_node_serves_a_private_image_only_to_clients_that_the_regist
     asked = [each.path for each in registry.exchanges]
     assert asked
     assert not any("/blobs/" in path for path in asked), (
-        "what a checked manifest lists needs no question; a peer has it"
+        "blobs of an authorized manifest need no further authorization, and a peer has them"
     )
     for agent in agents[1:]:
         assert await agent.metric("skvaller_content_bytes_total", face="client", source="peer") > 10 * MEGABYTE
@@ -84,7 +86,7 @@ async def test_a_private_image_pulled_by_all_at_once_leaves_the_registry_about_o
     assert status == 401
 
 
-async def test_a_private_image_of_a_registry_with_passwords_is_asked_for_once_with_a_wrong_one(lab: Lab) -> None:
+async def test_a_wrong_password_for_a_basic_auth_registry_is_tried_only_once(lab: Lab) -> None:
     registry = await lab.add_registry("private.test", Login(*RIGHT, scheme="basic"))
     image = await registry.publish("team/app:v1", [MEGABYTE])
     _, two = nodes = await lab.add_nodes(2)
@@ -101,7 +103,7 @@ async def test_a_private_image_of_a_registry_with_passwords_is_asked_for_once_wi
 
 
 def listing(layer: Digest, size: int) -> dict[str, bytes]:
-    """An image, by tag and digest, that lists a layer which its registry does not have."""
+    """Return the objects of an image, by tag and digest, that lists a layer which its registry does not have."""
     config = json.dumps({"architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []}}).encode()
     manifest = {
         "schemaVersion": 2,
@@ -134,22 +136,22 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
     async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size)) as asked:
         await nodes[0].ctr("content", "fetch", "--hosts-dir", str(nodes[0].certs_d), "evil.test/x/y:v1")
         assert "distribution.source.evil.test=x/y" in await nodes[0].ctr("content", "ls", f"digest=={layer}")
-        assert not any(str(layer) in each for each in asked), "it was there already, and is noted all the same"
+        assert not any(str(layer) in each for each in asked), "containerd had the layer, and labelled it anyway"
         for node in (*nodes, jobs.node):
             for digest in image.objects():
                 for kind in ("manifests", "blobs"):
                     status, head = await ask(node, f"x/y/{kind}/{digest}", "evil.test")
                     assert status == 404, f"{kind}/{digest} on {node.name}: {head}"
-        assert any(each.startswith("GET") for each in asked), "nobody but that registry itself was left to ask"
+        assert any(each.startswith("GET") for each in asked), "the only remaining source was that registry"
         statuses = [(await ask(each, f"team/app/blobs/{layer}", registry.address))[0] for each in (nodes[0], jobs.node)]
         assert statuses == [401, 404], "another name of the same registry is another registry"
     for agent in agents:
         assert await agent.metric("skvaller_content_bytes_total", face="peer") == 0
 
 
-@pytest.mark.parametrize(("login", "questions"), [(None, 1), (Login(*RIGHT, public=True), 2)], ids=["plain", "token"])
-async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_few_questions(
-    lab: Lab, login: Login | None, questions: int
+@pytest.mark.parametrize(("login", "requests"), [(None, 1), (Login(*RIGHT, public=True), 2)], ids=["plain", "token"])
+async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_few_requests(
+    lab: Lab, login: Login | None, requests: int
 ) -> None:
     registry = await lab.add_registry("registry.test", login)
     image = await registry.publish("lib/app:v1", [MEGABYTE] * 5)
@@ -160,13 +162,11 @@ async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_f
     await two.pull(image.name, via="cri")
     assert two.content() == image.objects()
     asked = [(each.method, each.path) for each in registry.exchanges]
-    assert asked == [("HEAD", "/v2/lib/app/manifests/v1")] * questions, (
-        "as nobody in particular, if need be with a token"
-    )
+    assert asked == [("HEAD", "/v2/lib/app/manifests/v1")] * requests, "anonymously, with a token if necessary"
     assert await agents[1].metric("skvaller_requests_total", face="client", status="4xx") == 0
 
 
-async def test_with_the_registry_away_a_protected_image_is_closed_to_strangers(lab: Lab) -> None:
+async def test_a_protected_image_is_refused_while_the_registry_is_down_unless_unreachable_is_open(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)
@@ -184,7 +184,7 @@ async def test_with_the_registry_away_a_protected_image_is_closed_to_strangers(l
 
 
 async def start_agents_beside(node: Node, registry: Registry, *extra: str) -> Agent:
-    """One more agent, when there are others."""
+    """Start a third agent, and wait until it sees the other two."""
     agent = Agent(node, "", (registry,), extra)
     await agent.start()
     await agent.configure_containerd()
@@ -196,8 +196,8 @@ async def start_agents_beside(node: Node, registry: Registry, *extra: str) -> Ag
     return agent
 
 
-async def means(node: Node, image: Image) -> Digest:
-    """What the image's tag means on a node: its HEAD, as a runtime asks."""
+async def resolved_digest(node: Node, image: Image) -> Digest:
+    """Return the digest that the image's tag resolves to on a node, using HEAD as a runtime does."""
     _, repository = image.name.split("/", 1)
     name, _, tag = repository.rpartition(":")
     _, head = await ask(node, f"{name}/manifests/{tag}", image.name.split("/")[0], "--head")
@@ -213,24 +213,24 @@ async def test_a_push_is_seen_everywhere_within_the_ttl_and_at_once_after_an_inv
     new = await registry.publish("lib/app:v1", [2 * MEGABYTE])
     assert new.root.digest != old.root.digest
     registry.forget()
-    assert [await means(node, old) for node in nodes] == [old.root.digest] * 3
+    assert [await resolved_digest(node, old) for node in nodes] == [old.root.digest] * 3
     assert registry.exchanges == [], "the registry is not asked while the cluster knows"
     await asyncio.sleep(TTL_S)
     await three.pull(new.name, via="cri")
     assert three.content() == new.objects()
-    assert sum(each.path.endswith("/v1") for each in registry.exchanges) == 1, "one question, and all know"
+    assert sum(each.path.endswith("/v1") for each in registry.exchanges) == 1, "one request informs all nodes"
     await all_see_tag(agents, new.name, new.root.digest)
-    assert [await means(node, new) for node in nodes] == [new.root.digest] * 3
+    assert [await resolved_digest(node, new) for node in nodes] == [new.root.digest] * 3
     assert sum(each.path.endswith("/v1") for each in registry.exchanges) == 1
 
     newest = await registry.publish("lib/app:v1", [3 * MEGABYTE])
-    assert await means(two, newest) == new.root.digest
+    assert await resolved_digest(two, newest) == new.root.digest
     assert "registry.test/lib/app:v1" in await agents[0].command("invalidate", "registry.test/lib/app:v1")
     await all_agree(agents)
-    assert [await means(node, newest) for node in nodes] == [newest.root.digest] * 3
+    assert [await resolved_digest(node, newest) for node in nodes] == [newest.root.digest] * 3
 
 
-async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster_stale(lab: Lab) -> None:
+async def test_touching_an_old_image_in_containerd_does_not_make_the_clusters_tag_stale(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     one, two, three = nodes = await lab.add_nodes(3)
     agents = await start_agents(nodes, registry)
@@ -243,12 +243,12 @@ async def test_a_runtime_that_dates_its_old_image_anew_does_not_make_the_cluster
     await one.ctr("images", "label", old.name, "looked=at")
     await asyncio.sleep(1)
     await registry.stop()
-    assert [await means(node, new) for node in nodes] == [new.root.digest] * 3
+    assert [await resolved_digest(node, new) for node in nodes] == [new.root.digest] * 3
     await three.pull(new.name, via="cri")
     assert three.content() == new.objects()
 
 
-async def test_what_is_filtered_or_switched_off_goes_past_the_mirror(lab: Lab) -> None:
+async def test_pulls_bypass_the_mirror_when_mirroring_is_off(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     _, two = nodes = await lab.add_nodes(2)
@@ -264,7 +264,7 @@ async def test_what_is_filtered_or_switched_off_goes_past_the_mirror(lab: Lab) -
     assert await agents[1].metric("skvaller_content_bytes_total") == 0
 
 
-async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_it(lab: Lab) -> None:
+async def test_the_cluster_wide_kill_switch_stays_off_when_the_node_that_set_it_stops(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     nodes = await lab.add_nodes(3)
@@ -279,7 +279,7 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
     await agents[0].command("mirroring", "off", "--everywhere")
     await until(lambda: all_are(0), READY_TIMEOUT_S)
     assert (await ask(nodes[1], f"lib/app/manifests/{image.root.digest}", registry.name))[0] == 404
-    await asyncio.sleep(11)  # by now the others have taken it up
+    await asyncio.sleep(11)  # by now the other nodes have adopted the switch
     await agents[0].process.stop()
     await asyncio.sleep(1)
     assert await all_are(0)
@@ -289,7 +289,7 @@ async def test_the_kill_switch_of_all_nodes_is_thrown_on_one_and_holds_without_i
     await until(lambda: all_are(1), READY_TIMEOUT_S)
 
 
-async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Path) -> None:
+async def test_a_reload_of_the_settings_does_not_disturb_a_running_pull(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [200 * MEGABYTE])
     _, two = nodes = await lab.add_nodes(2)
@@ -321,7 +321,7 @@ async def test_settings_change_under_a_pull_that_goes_on(lab: Lab, tmp_path: Pat
     assert await agents[1].metric("skvaller_incomplete_answers_total") == 0
 
 
-async def test_an_agent_goes_where_containerds_own_files_led_before(lab: Lab) -> None:
+async def test_an_agent_uses_the_registry_locations_from_containerds_existing_hosts_files(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     (node,) = await lab.add_nodes(1)

@@ -1,4 +1,4 @@
-"""Private images stay private when somebody makes a mistake: on real parts, with containerd and with a layout store."""
+"""Private images stay private despite configuration mistakes, with real containerd and layout stores."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def add_nodes(lab: Lab, store: str, count: int) -> list[Node]:
 
 
 async def pull(node: Node, store: str, image: Image) -> None:
-    """Alice pulls her image: her runtime does, or a client that asks as one would."""
+    """Pull Alice's image with her password: through containerd, or with the requests that a runtime would send."""
     if store == "containerd":
         await node.pull(image.name, via="cri", auth=PASSWORD)
         return
@@ -39,7 +39,7 @@ async def pull(node: Node, store: str, image: Image) -> None:
 
 
 async def got(node: Node, image: Image, registry: str, repository: str = "team/app") -> set[Digest]:
-    """What a client without credentials gets of an image on a node, in the name of a registry."""
+    """Return the image's objects that an anonymous client gets from a node, when it requests them under `registry`."""
     return {
         digest
         for digest in image.objects()
@@ -65,11 +65,11 @@ class Careless(NamedTuple):
     nodes: list[Node]
     agents: list[Agent]
     pod: Node
-    """It runs a job agent, which lacks the rule too."""
+    """The machine of a job agent, which lacks the rule too."""
 
 
 @stores
-async def test_a_rule_of_the_file_counts_also_where_a_flag_says_where_the_registry_is(lab: Lab, store: str) -> None:
+async def test_a_rule_in_the_file_applies_although_a_flag_sets_the_registrys_location(lab: Lab, store: str) -> None:
     registry, image = await private(lab)
     [node] = await add_nodes(lab, store, 1)
     agent = await start(node, flags(node, store, RULE, [f"{registry.name}={registry.url}"]))
@@ -110,7 +110,7 @@ async def test_a_private_image_is_shared_although_containerd_leaves_its_registry
 
 @pytest.fixture
 async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenerator[Careless]:
-    """Three nodes, of which the second lacks the rule that protects the registry, and may be of the first release."""
+    """Three nodes. The second lacks the rule that protects the registry, and may run the first release."""
     store, released = request.param
     code = source(RELEASED, tmp_path) if released else None
     registry, image = await private(lab)
@@ -145,7 +145,9 @@ async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> 
 
 
 @pytest.mark.parametrize("careless", [(store, True) for store in STORES], ids=STORES, indirect=True)
-async def test_an_agent_of_the_first_release_without_the_rule_neither_gets_nor_gives(careless: Careless) -> None:
+async def test_an_agent_of_the_first_release_without_the_rule_neither_receives_nor_spreads_a_private_image(
+    careless: Careless,
+) -> None:
     one, old, three = careless.nodes
     await pull(one, careless.store, careless.image)
     assert await got(old, careless.image, "private.test") == set()
@@ -155,7 +157,7 @@ async def test_an_agent_of_the_first_release_without_the_rule_neither_gets_nor_g
         assert await got(node, careless.image, "evil.test", "x/y") == set()
 
 
-async def test_what_a_careless_start_exposes_is_told_and_no_secret_is(lab: Lab) -> None:
+async def test_a_careless_start_logs_what_is_exposed_without_revealing_secrets(lab: Lab) -> None:
     [node] = await lab.add_machines(1)
     (node.directory / "layout").mkdir(mode=0o755)
     secret = node.directory / "exposed"
@@ -165,12 +167,12 @@ async def test_what_a_careless_start_exposes_is_told_and_no_secret_is(lab: Lab) 
     seeds = ("--seeds", f"http://operator:hunter2@{lab.gateway}:7000/seeds?token=c0ffee")
     agent = await start(node, [*flags(node, "oci-layout"), *seeds, "--secret-file", secret])
     views = [f"http://127.0.0.1:29990/-/api/{view}" for view in ("node", "settings")]
-    said = await node.run("curl", "--silent", *views)
+    responses = await node.run("curl", "--silent", *views)
     log = (node.directory / "agent.log").read_text()
     assert f"chmod 600 {secret}" in log
     assert f"{lab.gateway}:7000/seeds" in log
-    assert f"{lab.gateway}:7000/seeds" in said
-    for text in (log, said):
+    assert f"{lab.gateway}:7000/seeds" in responses
+    for text in (log, responses):
         assert "hunter2" not in text
         assert "c0ffee" not in text
     assert (node.directory / "layout").stat().st_mode & 0o077 == 0

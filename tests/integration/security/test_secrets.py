@@ -1,4 +1,4 @@
-"""Real agents keep private images and passwords away from those who should not have them, and report plain text."""
+"""Real agents keep private layers from other projects, and report members that communicate without TLS."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LAYER = b"a" * 9_000_000
 
 
 class Pausing(Projects):
-    """Stops in the middle of the layer until it may go on."""
+    """A registry that pauses in the middle of the layer until `goes_on` is set."""
 
     def __init__(self, host, port):
         super().__init__(host, port)
@@ -93,5 +93,5 @@ async def test_a_node_with_tls_reports_a_member_without_in_its_log_in_status_and
     assert "TLS" not in first.process.log()
     for command in ("status", "doctor"):
         line = f"{shlex.join([*COMMAND, command])}; true"
-        said = await secure.run("sh", "-c", line, environment={"PYTHONPATH": str(ROOT)})
-        assert f"these members do not: {plain.name}" in " ".join(said.split())
+        printed = await secure.run("sh", "-c", line, environment={"PYTHONPATH": str(ROOT)})
+        assert f"these members do not: {plain.name}" in " ".join(printed.split())

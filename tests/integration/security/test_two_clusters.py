@@ -1,4 +1,4 @@
-"""Two clusters that share a secret and reach each other by mistake, each with its own registry of one name."""
+"""Two clusters share a secret and reach each other by mistake. Each has a different registry under the same name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ ASK = ("curl", "--silent", "--header", f"Accept: {OCI_MANIFEST}", URL)
 
 
 @pytest.mark.parametrize("apart", [False, True])
-async def test_the_doctor_tells_two_clusters_that_met_and_a_name_keeps_them_apart(lab: Lab, *, apart: bool) -> None:
+async def test_the_doctor_reports_two_clusters_that_merged_and_a_cluster_name_keeps_them_apart(
+    lab: Lab, *, apart: bool
+) -> None:
     ours, theirs = await lab.add_registry("registry.test"), await lab.add_registry("other.test")
     images = [await registry.publish("lib/app:v1", [1000]) for registry in (ours, theirs)]
     assert images[0].root != images[1].root
@@ -52,6 +54,6 @@ async def test_the_doctor_tells_two_clusters_that_met_and_a_name_keeps_them_apar
     else:
         await all_see_tag(agents, images[0].name, images[0].root.digest)
     _, findings = await doctor(nodes[1])
-    told = [finding["what"] for each in findings.values() for finding in each]
-    assert any("from another registry of that name" in each for each in told) is not apart
-    assert any("another cluster name" in each for each in told) is apart
+    messages = [finding["what"] for each in findings.values() for finding in each]
+    assert any("from another registry of that name" in each for each in messages) is not apart
+    assert any("another cluster name" in each for each in messages) is apart

@@ -58,7 +58,7 @@ def test_every_public_name_of_the_first_release_is_where_it_was(module: str) -> 
 
 
 def refusal(line):
-    """Why a call that a released signature allowed is refused today or means something else, if it does."""
+    """Return why a call with a released signature now fails or means something else, or None if it still works."""
     module, name, parameters = line.removesuffix(")").replace("(", " ").split(" ")
     positional, _, keywords = (part.replace(",", " ").split() for part in parameters.partition("*"))
     try:
@@ -69,7 +69,7 @@ def refusal(line):
     except (ImportError, AttributeError, TypeError) as error:
         return f"{line}: {error}"
     if any(each.kind in {each.VAR_POSITIONAL, each.VAR_KEYWORD} for each in signature.parameters.values()):
-        return None  # an adapter that sorts its arguments itself, and has a test below
+        return None  # an adapter that sorts its arguments itself, and is tested below
     for word, today in zip(positional, signature.parameters, strict=False):
         former = word.rstrip("=")
         is_keyword = former in signature.parameters and signature.parameters[former].kind is KEYWORD_ONLY

@@ -1,4 +1,4 @@
-"""Reading an object from a server over aiohttp: in few steps, and to its last byte."""
+"""`open_response` reads a body from aiohttp in few large chunks, and up to its last byte."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(D
 
 
 async def drip(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Answer as over a slow link."""
+    """Respond in small parts, as over a slow link."""
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(DATA))
     for start in range(0, len(DATA), PART):
         await asyncio.sleep(0.002)  # not after the last part: the test may have ended by then
@@ -32,7 +32,7 @@ async def drip(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def drip_in_chunks(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Answer without telling the length, and leave the connection open."""
+    """Respond in chunked encoding, without a length, and leave the connection open."""
     writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
     for part in (DATA[:PART], DATA[PART : 2 * PART], b""):
         writer.write(b"%x\r\n%s\r\n" % (len(part), part))
@@ -43,7 +43,7 @@ async def drip_in_chunks(reader: asyncio.StreamReader, writer: asyncio.StreamWri
     writer.close()
 
 
-async def test_the_end_of_a_body_whose_length_is_not_told_is_seen_when_it_comes(
+async def test_the_end_of_a_body_without_a_length_is_noticed_immediately(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(streamed_body, "gathering", lambda *_: pytest.fail("it waits for more"))

@@ -1,4 +1,4 @@
-"""What the kernel has in memory is opened and read at once, and what it has not is left to a thread."""
+"""`open_cached` and `read_cached` succeed immediately for what the kernel has cached, and return None otherwise."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mirror.compat.retired.cached_files import open_cached, read_cached
 DATA = os.urandom(100_000)
 TRIES = 1000
 MISSES_MAX = 40
-"""With equal chances, the other call misses so often before ours does once in about 2**40 runs."""
+"""With equal chances, the reference call misses this often before ours misses once in about one of 2**40 runs."""
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def file(tmp_path: Path) -> Path:
     return file
 
 
-def test_what_was_just_written_is_opened_and_read_at_once(file: Path) -> None:
+def test_a_file_that_was_just_written_is_opened_and_read_immediately(file: Path) -> None:
     descriptor = open_cached(str(file))
     if descriptor is None:
         old = tuple(int(part) for part in os.uname().release.split(".")[:2]) < (5, 12)
@@ -71,9 +71,10 @@ def test_pages_that_are_in_memory_are_read(file: Path) -> None:
 
 
 def test_pages_that_are_not_in_memory_are_not_waited_for(file: Path) -> None:
-    """A read that misses starts to read ahead, and a fast disk answers within the call, so no single read must miss.
+    """No single read is sure to miss, because a miss starts a read-ahead that a fast disk finishes within the call.
 
-    The kernel's own call and ours take turns with the same chance. Ours must not hit while the other misses so often.
+    So a direct preadv and `read_cached` take turns under the same conditions. `read_cached` must miss once before the
+    direct call has missed `MISSES_MAX` times.
     """
     with file.open("rb") as opened:
         descriptor, misses = opened.fileno(), 0
@@ -91,7 +92,7 @@ def test_pages_that_are_not_in_memory_are_not_waited_for(file: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EAGAIN, errno.ENOSYS, errno.EPERM])
-def test_a_kernel_that_cannot_or_may_not_leaves_it_to_a_thread(
+def test_open_cached_returns_none_if_the_kernel_refuses_or_lacks_the_call(
     file: Path, number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> int:

@@ -1,4 +1,4 @@
-"""A coroutine under a limit behaves as under `asyncio.timeout`, whether it waits never, once or often."""
+"""`in_time` behaves like `asyncio.timeout`, whether the coroutine suspends never, once or often."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_an_error_is_that_of_the_coroutine(waits: bool) -> None:
         await in_time(LONG_S, fail())
 
 
-async def test_what_waits_for_too_long_is_cancelled_and_is_a_timeout() -> None:
+async def test_a_coroutine_that_waits_too_long_is_cancelled_and_raises_timeout_error() -> None:
     heard: list[str] = []
 
     async def wait() -> None:
@@ -73,7 +73,7 @@ async def test_a_coroutine_may_take_a_moment_to_end_when_its_time_is_over() -> N
 
 
 @pytest.mark.parametrize("awaits", [lambda: asyncio.sleep(LONG_S), lambda: asyncio.get_running_loop().create_future()])
-async def test_whoever_is_cancelled_from_outside_is_cancelled(awaits: Callable[[], Awaitable[None]]) -> None:
+async def test_cancelling_the_caller_cancels_the_coroutine(awaits: Callable[[], Awaitable[None]]) -> None:
     heard: list[str] = []
 
     async def wait() -> None:
@@ -83,7 +83,7 @@ async def test_whoever_is_cancelled_from_outside_is_cancelled(awaits: Callable[[
             heard.append("cancelled")
             raise
 
-    async def caller() -> None:  # since 3.12 a task takes no coroutine that is made of a generator
+    async def caller() -> None:  # since 3.12 a task does not accept a generator-based coroutine
         await in_time(LONG_S, wait())
 
     task = asyncio.create_task(caller())

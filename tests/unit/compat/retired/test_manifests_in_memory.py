@@ -1,4 +1,4 @@
-"""Manifests in memory: right, not for long, not too many, and given only while the store has them."""
+"""The manifest cache is limited in size, count and age, and a store serves a manifest only while it has it."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def described(data: bytes) -> Descriptor:
     return Descriptor(OCI_MANIFEST, Digest.of(data), len(data))
 
 
-def given(content: Content | None) -> bytes | None:
+def body_of(content: Content | None) -> bytes | None:
     if content is None:
         return None
     assert isinstance(content.body, MemoryBody)
     return content.body.data
 
 
-def test_the_latest_small_ones_are_kept_for_a_while() -> None:
+def test_the_newest_small_manifests_are_cached_until_they_expire() -> None:
     now = 0.0
     manifests = ManifestsInMemory(lambda: now)
     large = b"x" * (MANIFEST_BYTES_KEPT_MAX + 1)
@@ -54,13 +54,13 @@ def test_the_latest_small_ones_are_kept_for_a_while() -> None:
     assert manifests.find(Digest.of(data[0])) is None
     kept = manifests.find(Digest.of(data[-1]))
     assert kept is not None
-    assert given(manifest_content(kept, request(Digest.of(data[-1]), ByteRange(1)))) == data[-1][1:]
+    assert body_of(manifest_content(kept, request(Digest.of(data[-1]), ByteRange(1)))) == data[-1][1:]
     now = KEPT_S + 1
     assert manifests.find(Digest.of(data[-1])) is None
 
 
 @pytest.mark.parametrize("kind", ["containerd", "layout"])
-async def test_what_left_the_store_is_not_given_from_memory(tmp_path: Path, kind: str) -> None:
+async def test_a_manifest_that_left_the_store_is_not_served_from_memory(tmp_path: Path, kind: str) -> None:
     blobs, digest = tmp_path / "blobs" / "sha256", Digest.of(DATA)
     blobs.mkdir(parents=True)
     (blobs / digest.hex).write_bytes(DATA)
@@ -69,7 +69,7 @@ async def test_what_left_the_store_is_not_given_from_memory(tmp_path: Path, kind
     async with aclosing(store.watch()) as events:
         await anext(events)
         for _ in range(2):
-            assert given(store.at_hand(request(digest))) == DATA
+            assert body_of(store.at_hand(request(digest))) == DATA
         (blobs / digest.hex).unlink()
         await anext(events)
         assert store.at_hand(request(digest)) is None

@@ -1,4 +1,4 @@
-"""Work in rounds: together, in one thread, and never behind the back of who gave it up."""
+"""`Rounds` runs jobs in batches on one thread, and never runs a job after its cancelled caller has returned."""
 
 import asyncio
 import threading
@@ -11,8 +11,8 @@ from mirror.core.threads import NoThreadError
 TICK_S = 0.02
 
 
-async def rested():
-    """Wait until no thread goes round."""
+async def thread_exited():
+    """Wait until the thread of `Rounds` has exited."""
     async with asyncio.timeout(5):
         while any(thread.name == "rounds" for thread in threading.enumerate()):
             await asyncio.sleep(TICK_S)
@@ -23,10 +23,10 @@ async def test_all_work_is_done_by_one_thread_that_ends_when_there_is_none():
     for _ in range(2):
         threads = await asyncio.gather(*(rounds.run(threading.get_ident, TICK_S) for _ in range(20)))
         assert len({*threads} - {threading.get_ident()}) == 1
-        await rested()
+        await thread_exited()
 
 
-async def test_what_one_raises_is_its_own():
+async def test_an_exception_reaches_only_the_caller_of_its_job():
     def fail():
         raise BlockingIOError
 
@@ -35,17 +35,17 @@ async def test_what_one_raises_is_its_own():
     assert (type(failed), done) == (BlockingIOError, 7)
 
 
-async def test_work_of_a_longer_period_waits_for_it_and_is_never_begun_once_it_was_given_up():
+async def test_a_job_with_a_longer_period_waits_and_never_starts_once_cancelled():
     rounds, begun = Rounds(TICK_S), []
     late = asyncio.create_task(rounds.run(lambda: begun.append("late"), 10_000 * TICK_S))
     for _ in range(3):
         await rounds.run(lambda: begun.append("soon"), TICK_S)
     late.cancel()
-    await rested()
+    await thread_exited()
     assert begun == ["soon"] * 3
 
 
-async def test_who_gives_up_work_that_has_begun_waits_for_its_end():
+async def test_cancelling_a_running_job_waits_for_it_to_finish():
     begun, may_end = threading.Event(), threading.Event()
     working = asyncio.create_task(Rounds(TICK_S).run(lambda: (begun.set(), may_end.wait(10))[1], TICK_S))
     assert await asyncio.to_thread(begun.wait, 10)
@@ -57,7 +57,7 @@ async def test_who_gives_up_work_that_has_begun_waits_for_its_end():
         await working
 
 
-async def test_without_a_thread_nothing_is_begun_and_the_next_work_gets_one(monkeypatch):
+async def test_a_job_fails_if_no_thread_can_start_and_the_next_job_tries_again(monkeypatch):
     def refuse(_thread):
         raise RuntimeError("can't start new thread")
 

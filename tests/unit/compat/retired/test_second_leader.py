@@ -1,4 +1,4 @@
-"""Of two that fetch the same from the registry, one goes on from the other."""
+"""When two leaders fetch the same object from the registry, one of them continues from the other."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_the_rest_comes_from_the_other_leader():
 
 
 @pytest.mark.parametrize("wrong", [{"failures": [NotFoundError("gone past it")] * 9}, {"data": DATA[:-1]}])
-async def test_one_that_does_not_give_the_rest_is_tried_a_few_times_and_nothing_is_lost(wrong, monkeypatch):
+async def test_a_rival_that_cannot_serve_the_rest_is_tried_a_few_times_and_no_byte_is_lost(wrong, monkeypatch):
     monkeypatch.setattr("mirror.compat.retired.second_leader.PAUSE_S", 0)
     rival = FakeRegistry(**wrong)
     assert await lead_beside(rival) == (len(DATA), None, ["upstream"])
