@@ -36,7 +36,9 @@ def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstr
         gossip_config(settings, bootstrap.fixed, secret),
         group_of=group_of,
         more_seeds=more_seeds,
-        epoch_file_failed=lambda error: log.warning("%s; the others remember the epoch", error.strerror),
+        epoch_file_failed=lambda error: log.warning(
+            "%s; after a restart, this agent relies on what its peers remember", error.strerror
+        ),
         refused=refusals.note,
     )
     return node, secret, bootstrap, Joining(node, lambda: [*bootstrap.fixed, *bootstrap.seeds()], secret), refusals

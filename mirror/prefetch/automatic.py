@@ -145,7 +145,9 @@ class Automatic:
                 async with asyncio.timeout(settings.prefetch_join_timeout_s):
                     await self._fetch_most_used(settings.prefetch_join_percent)
             except TimeoutError:
-                log.warning("not everything that most nodes use is here after %g s", settings.prefetch_join_timeout_s)
+                log.warning(
+                    "prefetching the most used images did not finish within %g s", settings.prefetch_join_timeout_s
+                )
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:

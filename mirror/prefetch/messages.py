@@ -140,7 +140,7 @@ def answer_members(
 
 
 def _add_job(wishes: Wishes, image: str, member: str) -> Report:
-    log.info("%s asks for %s", member, image)
+    log.info("%s requests a prefetch of %s", member, image)
     if not wishes.add(Wish(image, Source.COMMAND)):
         return Report(image, State.FAILED, f"{WISHES_MAX} images are waiting on this node already")
     status = wishes.get(image)

@@ -429,7 +429,7 @@ class OciLayout:
         except FileNotFoundError:
             await self._missed(digest)
         except OSError as error:
-            _log.warning("%s could not be read, and cannot be looked at now: %s", digest, error)
+            _log.warning("%s could not be read, and cannot be checked now: %s", digest, error)
         finally:
             self._being_checked.discard(digest)
 
@@ -487,7 +487,7 @@ class OciLayout:
             except NoThreadError:
                 await asyncio.sleep(THREAD_RETRY_S)
             except OSError as error:
-                _log.warning("cannot watch %s (%s), so it is listed again and again", self._files.path, error)
+                _log.warning("cannot watch %s (%s), so it is polled instead", self._files.path, error)
                 with suppress(NoThreadError):
                     await self._rescan()
                 await asyncio.sleep(RESCAN_INTERVAL_S)

@@ -172,7 +172,7 @@ class ResumingBody:
         if self._no_replacement or not self._resumes_left:
             raise NoSourceLeftError(self._no_replacement or str(error)) from error
         self._resumes_left -= 1
-        log.warning("%s broke off at byte %d: %s", self._request.digest, self._position, error)
+        log.warning("the download of %s was interrupted at byte %d: %s", self._request.digest, self._position, error)
         current = self._current
         if isinstance(error, TooSlowError):
             self._request.trace.note(What.STALLED, current.origin, current.holder)

@@ -36,7 +36,7 @@ def threads_left(wanted: int, *, grpc: bool) -> int:
     advice = "raise the limit of tasks (TasksMax= of systemd, podPidsLimit of the kubelet, ulimit -u)"
     if found <= others:
         raise OSError(f"an agent needs {others + 1} more threads and can start {found}: {advice}")
-    log.warning("only %d of %d threads can be had: %s", found, others + wanted, advice)
+    log.warning("only %d of %d threads can be started: %s", found, others + wanted, advice)
     return found - others
 
 

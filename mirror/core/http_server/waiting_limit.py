@@ -49,7 +49,12 @@ class Crowd:
 
     def _evict(self, count: int) -> None:
         registry, waiting = max(self._waiting.items(), key=lambda item: len(item[1]))
-        log.warning("%d requests wait, %d of them for %s: one is sent there itself", count, len(waiting), registry)
+        log.warning(
+            "%d requests are waiting, %d of them for %s: the oldest of those falls back to the registry",
+            count,
+            len(waiting),
+            registry,
+        )
         limit = waiting[0]
         self._remove(registry, limit)
         if not limit.expired():  # the oldest request may be timing out by itself

@@ -98,8 +98,8 @@ class Bootstrap:
         except SeedError as error:
             self._errors[seed] = str(error)
             if self._errors[seed] != last_error:
-                log.warning("seed %s: %s; tried again every %.0f s", seed, error, ASK_S)
+                log.warning("seed %s: %s; retrying every %.0f s", seed, error, ASK_S)
             return ASK_S
         if last_error is not None or source.seeds != before:
-            log.info("seed %s: now %s", seed, ", ".join(source.seeds) or "nobody")
+            log.info("seed %s now lists %s", seed, ", ".join(source.seeds) or "no agent")
         return good_s

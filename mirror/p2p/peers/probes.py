@@ -247,7 +247,7 @@ class Paths:
         name = path.name
         if reason := self.health.reason(name):
             if not was_down and self.health.trickles(name):
-                log.warning("peer %s sends next to nothing, and is not asked until it recovers: %s", name, reason)
+                log.warning("peer %s is extremely slow, and is not asked until it recovers: %s", name, reason)
             elif not was_down:
                 log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
             self._requests.end(name)

@@ -71,7 +71,7 @@ class PeerTls:
         except (OSError, ValueError) as error:
             if state != self._reported:
                 self._reported = state
-                log.warning("the TLS files have changed and cannot be used, so the last good ones are: %s", error)
+                log.warning("the new TLS files cannot be used, so the previous ones stay in use: %s", error)
         else:
             self._in_use = state
             log.info("the TLS files have changed, and are used from now on")

@@ -161,7 +161,11 @@ class PieceDownloader:
     def _start(self, download: _Download) -> _Download:
         """Ask the download's entry for a piece, and other members from then on."""
         gaps, zone, digest = download.gaps, download.zone, download.request.digest
-        log.info("%s comes in pieces from byte %d on, since many want it", digest, download.positions.start)
+        log.info(
+            "downloading %s in pieces from byte %d on, because many nodes are pulling it",
+            digest,
+            download.positions.start,
+        )
         if not self._downloads:
             self._pace.forget()
             self._zones[zone].began()

@@ -113,7 +113,7 @@ class _File:
             del expected[stop - position :], found[stop - position :]
             lengths = {os.preadv(ours, [expected], position), os.preadv(self.descriptor, [found], position)}
             if lengths != {len(expected)} or expected != found:
-                log.warning("containerd's download has other bytes than the agent sent, so the spool is used instead")
+                log.warning("containerd's download differs from what the agent sent, so the spool is used instead")
                 self.differs = True
                 return False
         tail = bytes(expected[-TAIL_BYTES:])

@@ -173,9 +173,7 @@ class Spool:
             self._limit = min(self._bytes_max, held + free)
             self._measured_at = clock()
             if had_space and self._limit < WINDOW_BYTES_MIN:
-                _log.warning(
-                    "the spool does not take more, so it uses memory: spool_dir %s: %s", self._directory, reason
-                )
+                _log.warning("cannot write to the spool, so memory is used: spool_dir %s: %s", self._directory, reason)
 
     def _free_on_disk(self) -> tuple[int, str]:
         """The bytes that may be written, and why there are no more."""
@@ -267,7 +265,7 @@ class SpoolFile:
             else:
                 self.room += more
         except OSError as error:
-            _log.warning("the spool does not take more; is spool_dir full? %s", error)
+            _log.warning("cannot write to the spool; is spool_dir full? %s", error)
         finally:
             self._spool.give_back(more if self.in_memory else 0)
         return not self.in_memory
@@ -286,9 +284,7 @@ class SpoolFile:
         try:
             await in_thread(self._file.write, chunks)
         except OSError as error:
-            _log.warning(
-                "the spool does not take more, so objects are not shared while they come; is spool_dir full? %s", error
-            )
+            _log.warning("cannot write to the spool, so running downloads are not shared; is spool_dir full? %s", error)
             return False
         return True
 

@@ -83,7 +83,7 @@ class ContentResponse(Response):
         except (ClientGoneError, PieceEndedError):
             pass
         except UnavailableError as error:
-            log.warning("%s broke off after %d bytes: %s", content.descriptor.digest, self._sent, error)
+            log.warning("sending %s failed after %d bytes: %s", content.descriptor.digest, self._sent, error)
         finally:
             self._extensions = {}  # from now on they describe the connection's next response
             if self._disconnect is not None:

@@ -234,7 +234,7 @@ async def test_a_spool_on_a_full_disk_costs_no_pull(scene: Scene) -> None:
     image = await scene.publish("full")
     _, given = await asyncio.gather(scene.nodes[2].pull(image.name), endings(scene.nodes[2], image))
     assert image.objects() <= scene.nodes[2].content()
-    assert "the spool does not take more" in scene.agents[2].process.log()
+    assert "cannot write to the spool" in scene.agents[2].process.log()
     assert all(each.whole for each in given), given
 
 

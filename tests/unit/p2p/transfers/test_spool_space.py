@@ -126,7 +126,7 @@ async def test_without_a_usable_disk_no_byte_is_fetched_twice(
         assert len(here.transfers) == has_memory
     assert len(registry.opened) == 1
     assert registry.unshared != has_memory, "another node leads at once if this one cannot share"
-    assert caplog.text.count("the spool does not take more") == 1
+    assert caplog.text.count("cannot write to the spool") == 1
 
 
 async def test_a_wrong_small_blob_is_not_served_when_the_disk_is_full(tmp_path, disk):
