@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from mirror.pull.outages.verdict import Outcome
 from mirror.pull.policy import TAG_MOMENT_S
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
     from mirror.core.errors import UnavailableError
     from mirror.pull.outages.probes import Probe
-    from mirror.pull.outages.verdict import Outcome, Result
+    from mirror.pull.outages.verdict import Result
 
     Symptom = tuple[Outcome, bool]
     """How a request failed, and whether it did so at the token server."""
@@ -44,6 +45,7 @@ class Check:
         age_s = now - self.begun_at
         if symptom == self.symptom and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
             return True
-        if self.agent.done() and self.agent.result() is None:
-            return False  # the agent may have been cut off since
+        # After an answer the agent may have been cut off. And a probe's error says nothing about a later silence.
+        if self.agent.done() and (self.agent.result() is None or symptom[0] is Outcome.TIMEOUT):
+            return False
         return age_s < TAG_MOMENT_S or not self.runtime.done()

@@ -37,8 +37,8 @@ Send = Callable[[], asyncio.Task[T]]
 PAUSES_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 """The pauses between a pull's requests. The last one repeats. containerd pauses for 50 ms at most."""
 CHECK_AFTER_S: Final = {Server.REGISTRY: 5.0, Server.TOKENS: 0.7}
-"""When a pull that has no answer yet starts a check. Less probes slow registries more often. More delays the first pull
-of an agent that is cut off."""
+"""When a pull that has no answer yet starts a check; in a short wait, that much sooner. Less probes slow registries
+more often. More delays the first pull of an agent that is cut off."""
 CHECK_S: Final = 5.0
 """How long a pull waits for a busy runtime to start its probe, and a caller that does not retry for the result."""
 RECHECK_S: Final = 30.0
@@ -104,7 +104,7 @@ class Outages:
         self.condition = registries.condition if registries else Condition(_now)
         self.probes = probes or Probes(None)
         self._pulled_directly = pulled_directly
-        self._checks: dict[str, Check] = {}
+        self._checks: dict[tuple[str, Server], Check] = {}
         self._tasks: dict[object, asyncio.Task[Any]] = {}
 
     async def aclose(self) -> None:
@@ -134,7 +134,7 @@ class Outages:
                 pull.fail(error)
                 request, repeat_at_s = None, pull.waited_s + PAUSES_S[min(len(pull.failures), len(PAUSES_S)) - 1]
             is_trying, wait_s = pull.is_trying, self.condition.wait_s(registry, server)
-            if not is_trying or wait_s < WAIT_S or pull.waited_s >= CHECK_AFTER_S[server]:
+            if not is_trying or pull.waited_s >= CHECK_AFTER_S[server] * wait_s / WAIT_S:
                 self._start_check(pull)
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
@@ -164,7 +164,8 @@ class Outages:
 
     def resolved(self, registry: str) -> None:
         """The registry has resolved a tag, so its outage is over and its next failure needs a new check."""
-        self._checks.pop(registry, None)
+        for server in Server:
+            self._checks.pop((registry, server), None)
         self.condition.resolved(registry)
 
     def _start(self, work: Coroutine[Any, Any, T], key: object = None) -> asyncio.Task[T]:
@@ -177,7 +178,7 @@ class Outages:
         repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
         if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
             return
-        old, now = self._checks.get(registry), _now()
+        old, now = self._checks.get((registry, pull.server)), _now()
         if old and outcome is Outcome.TIMEOUT and self.condition.quiet_s(registry, pull.server) < now - old.begun_at:
             old = None  # that silence has ended
         if old and old.applies(pull.symptom, now):
@@ -187,7 +188,8 @@ class Outages:
         if (url := self._registries.probe_url(repository, probe.tag)) and len(self._tasks) < TASKS_MAX:
             agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
             since = old.since if old and old.symptom == pull.symptom else now
-            pull.check = self._checks[registry] = Check(probe, now, self._start(agent), self._start(runtime), since)
+            pull.check = Check(probe, now, self._start(agent), self._start(runtime), since)
+            self._checks[registry, pull.server] = pull.check
             if len(self._checks) > REGISTRIES_MAX:
                 del self._checks[next(iter(self._checks))]
 
