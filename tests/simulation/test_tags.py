@@ -43,6 +43,12 @@ ARCHITECTURES = ("amd64", "arm64")
 SKEW_S = 20
 
 
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    """The world has its own clock, so a pull repeats its request without waiting in real time."""
+    monkeypatch.setattr("mirror.pull.outages.detection.PAUSES_S", (0.0,))
+
+
 @pytest.fixture(scope="module")
 def released():
     """The modules `keys` and `tags` of commit 53c9dd9."""
