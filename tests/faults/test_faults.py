@@ -34,7 +34,7 @@ def test_pull_survives_any_single_fault_at_every_call_site_without_leaks() -> No
 
 @pytest.mark.timeout(SUITE_TIMEOUT_S)
 @pytest.mark.parametrize(
-    ("way", "site"), [("fetched early", ""), ("slowly", "socket_to_file"), ("several connections", "http1")]
+    ("way", "site"), [("fetched early", ""), ("slowly", "socket_to_file"), ("several connections", "http_client")]
 )
 def test_pull_survives_faults_in_ways_that_the_seed_may_skip(way: str, site: str) -> None:
     suite = run_suite("--seed", SEED, "--way", way, "--site", site)
