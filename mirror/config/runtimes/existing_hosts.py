@@ -59,7 +59,7 @@ def take_over(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
     taken = {}
     files = host_files(config_path)
     if len(files) > DIRECTORIES_MAX:
-        log.warning("%s has %d registries; only the first %d are taken over", config_path, len(files), DIRECTORIES_MAX)
+        log.warning("%s has %d registries; only the first %d are used", config_path, len(files), DIRECTORIES_MAX)
     for file in files[:DIRECTORIES_MAX]:
         name = _WITH_PORT.sub(r"\1:\2", file.parent.name)
         try:
@@ -67,7 +67,7 @@ def take_over(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
                 text = opened.read(FILE_BYTES_MAX).decode()
             taken[name] = read_hosts(name, text, file.parent, own_port)
         except (OSError, *TOML_ERRORS) as error:
-            log.warning("%s is not taken over: %s", file, error)
+            log.warning("ignoring %s: %s", file, error)
     return taken
 
 
@@ -180,7 +180,7 @@ def _file(value: object, directory: Path) -> Path | None:
     path = directory / str(value)
     if path.is_file():
         return path
-    log.warning("%s, which a %s names, is not there for the agent", path, FILE_NAME)
+    log.warning("the agent cannot find %s, which a %s names", path, FILE_NAME)
     return None
 
 

@@ -49,8 +49,9 @@ def route_text(source: str, holder: str, reader: str | None) -> str:
 def steps_text(steps: Sequence[str], holder: str) -> str:
     """The unusual steps of a request, in parentheses after a space, or "".
 
-    Steps that the source already implies are left out, such as that a downloaded layer was not in the store.
+    Steps that the source already implies are left out, such as that a downloaded layer was not in the store. So are
+    repeats.
     """
     followed = str(Step(What.FOLLOWED, "peer", holder))
-    unusual = [step for step in steps if step not in _ROUTINE_STEPS and step != followed]
+    unusual = [step for step in dict.fromkeys(steps) if step not in _ROUTINE_STEPS and step != followed]
     return f" ({', '.join(unusual)})" if unusual else ""

@@ -218,7 +218,7 @@ class ContentDirectory:
         except FileNotFoundError:
             return  # the watch reports that it is gone, and a new file is a new object
         except OSError as error:
-            _log.warning("containerd's file of %s could not be read, and cannot be looked at now: %s", digest, error)
+            _log.warning("containerd's file of %s could not be read, and cannot be checked now: %s", digest, error)
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
         """Yield the whole listing, which may be empty, and then every change. Never ends, and never raises."""
