@@ -86,8 +86,8 @@ class Mirrors:
                     return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise not_allowed(registry)
-        if read_host(itself.url).endswith(".invalid"):  # RFC 6761 section 6.4; `skvaller doctor` pulls such a name
-            raise NotFoundError(f"{registry} does not exist")
+        if read_host(itself.url).endswith(".invalid"):  # `skvaller doctor` pulls such a name
+            raise NotFoundError(f"{registry} does not exist, by RFC 6761 section 6.4")
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
             return await self._ask_itself(itself, request, ask)
         try:

@@ -225,7 +225,7 @@ class Member:
         unused: Any = None
         self.admission = Admission(sources, unused, unused, authorization, self.policy)
         self.mirror_port = PublicSource(
-            sources, self.admission, registries, cluster.proofs, allows=lambda *_: True, last_known=lambda *_: None
+            sources, self.admission.resolve_for_jobs, registries, cluster.proofs, allows=lambda *_: True
         )
         self.given = self.provenance if old else Switched(self.provenance, self.policy)
 

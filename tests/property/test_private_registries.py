@@ -69,7 +69,9 @@ async def is_served(authorization: Authorization, repository: str, client: str |
 def mirror_port_of(upstream: Upstream, objects: list[tuple[Kind, bytes]]) -> PublicSource:
     """A job agent in a cluster that has all the objects."""
     cluster, proofs = FakeStore(objects={Digest.of(data): data for _, data in objects}), Proofs(Node(Config("jobs")))
-    return PublicSource(cluster, upstream, upstream, proofs, allows=lambda *_: True, last_known=lambda *_: None)
+    return PublicSource(
+        cluster, lambda request, log_in: log_in(upstream.resolve, request), upstream, proofs, allows=lambda *_: True
+    )
 
 
 async def job_gets(port: PublicSource, repository: str, client: str | None, kind: Kind, data: bytes) -> bool:

@@ -52,7 +52,7 @@ async def test_wrong_requests_get_the_right_status(pair: tuple[Lab, list[Agent]]
         ("/v2/lib/%2e%2e/%2e%2e/etc/manifests/v1?ns=registry.test", [], 400),
         (f"/v2/lib/app/blobs/{digest}?ns=registry.test", ["-H", "Range: bytes=nonsense"], 404),
         ("/v2/lib/app/manifests/v1?ns=no/registry", [], 400),
-        ("/v2/lib/app/manifests/v1?ns=registry.invalid", [], 503),
+        ("/v2/lib/app/manifests/v1?ns=registry.invalid", [], 404),
         ("/v2/lib/app/manifests/v1", [], 404),
         ("/v2/lib/app/manifests/v1?ns=registry.test", ["-X", "DELETE"], 405),
         ("/v2/lib/app/manifests/v1?ns=registry.test", ["-X", "PUT", "--data-binary", "@/bin/bash"], 405),

@@ -13,7 +13,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from mirror.core.content.source import Request, read_all
-from mirror.core.errors import UnavailableError
+from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.address_guard import AddressGuard, is_refused
 from mirror.upstream.endpoints import Endpoint, Registries
@@ -120,7 +120,7 @@ async def test_a_redirect_to_loopback_is_not_followed(monkeypatch: pytest.Monkey
 
 async def test_names_that_never_exist_are_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> None:
     async with resolving(monkeypatch, {"some.invalid": HOST}), Upstream(Registries({})) as upstream:
-        with pytest.raises(UnavailableError, match="RFC 6761"):
+        with pytest.raises(NotFoundError, match="RFC 6761"):
             await upstream.open(asked_of("some.invalid"))
 
 

@@ -39,6 +39,7 @@ def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
         ({"members": [], "seeds": []}, "has no seeds"),
         ({"members": [], "alone": ALONE}, ALONE),
         ({"refused_by_peers": 3}, "refused 3 requests"),
+        ({"refusing_caches": ["harbor.test"]}, "The cache harbor.test refuses the agent for lack of a login"),
         ({"settings": {"refused": "line 2"}}, "settings file is refused: line 2"),
         ({"unseen_images": ["reg.example/a:1"]}, "content directory: reg.example/a:1"),
         (registry("down"), "r.test has been down since 1970-01-02 00:00 UTC: an error."),
