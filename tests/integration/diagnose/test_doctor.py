@@ -92,7 +92,7 @@ async def test_doctor_passes_a_healthy_node_and_names_each_fault_of_containerds_
     pulls = "problem" if containerd() >= (2, 1) else "ok"
     assert (levels(findings, "probe"), levels(findings, "config_path")) == ({pulls}, {pulls}), findings
 
-    # The same list, with a setting that makes the CRI plugin pull.
+    # Keep the list of paths, and add a setting that makes the CRI plugin pull.
     await change(one, "discard_unpacked_layers = false", "discard_unpacked_layers = true")
     await connected(agents[0])
     code, findings = await doctor(one)

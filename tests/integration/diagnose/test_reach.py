@@ -1,4 +1,4 @@
-"""What the doctor says when nodes do not reach each other, on either side, and that it alarms nobody."""
+"""`doctor` reports connectivity problems between nodes on both sides, and causes no alarms on healthy nodes."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ async def nodes(lab: Lab) -> list[Node]:
     return nodes
 
 
-async def told(node: Node, *checks: str) -> list[dict[str, Any]]:
-    """What the doctor on a node finds wrong in these checks."""
+async def problems(node: Node, *checks: str) -> list[dict[str, Any]]:
+    """Run `doctor` on a node, and return the findings of these checks that are not ok."""
     shell = f"{' '.join(COMMAND)} doctor --json; true"
     findings = json.loads(await node.run("sh", "-c", shell, environment={"PYTHONPATH": str(ROOT)}))
     return [each for each in findings if each["check"] in checks and each["level"] != "ok"]
@@ -42,10 +42,10 @@ async def drop(node: Node, *packets: str) -> None:
     await node.run("iptables", "-A", "INPUT", "-i", "eth0", "-p", "tcp", *packets, "-j", "DROP")
 
 
-async def test_the_doctor_on_a_healthy_node_is_no_stranger_to_others(nodes: list[Node]) -> None:
+async def test_the_doctors_probes_cause_no_findings_on_another_healthy_node(nodes: list[Node]) -> None:
     one, two = nodes
-    assert await told(one, "ports", "packets", "secret") == []
-    assert await told(two, "ports", "packets", "secret") == []
+    assert await problems(one, "ports", "packets", "secret") == []
+    assert await problems(two, "ports", "packets", "secret") == []
 
 
 @pytest.mark.parametrize(
@@ -53,13 +53,15 @@ async def test_the_doctor_on_a_healthy_node_is_no_stranger_to_others(nodes: list
     [("--dport", "29991"), ("-m", "length", "--length", f"{LARGE_PACKET_BYTES}:")],
     ids=["port", "large packets"],
 )
-async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab, lost: tuple[str, ...]) -> None:
+async def test_a_later_pull_does_not_retry_a_peer_that_an_earlier_pull_found_unreachable(
+    lab: Lab, lost: tuple[str, ...]
+) -> None:
     registry = await lab.add_registry()
-    holder, taker = await lab.add_machines(2)
+    holder, downloader = await lab.add_machines(2)
     seeds = f"{holder.address}:{ROUTER_PORT}"
     agents = [
         Agent(node, seeds, [registry], ("--store", "oci-layout", "--layout-dir", str(node.directory / "layout")))
-        for node in (holder, taker)
+        for node in (holder, downloader)
     ]
     await asyncio.gather(*(agent.start() for agent in agents))
     await all_met(agents)
@@ -68,11 +70,11 @@ async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab,
         await pull(holder, MIRROR, registry, image)
     for image in images:
         await all_see([agents[1]], image.layers(), holder.name)
-    for node in (holder, taker):
+    for node in (holder, downloader):
         await drop(node, "!", "-s", lab.gateway, *lost)
     asked = []
     for image in images:
-        await pull(taker, MIRROR, registry, image)
+        await pull(downloader, MIRROR, registry, image)
         asked.append(agents[1].process.log().count(f"peer {holder.name} cannot serve"))
     assert f"peer {holder.name} cannot be reached" in agents[1].process.log()
     assert asked[0] == asked[1] > 0
@@ -82,10 +84,10 @@ async def test_what_one_pull_finds_out_about_a_peer_no_other_waits_for(lab: Lab,
 async def test_a_blocked_port_is_named_on_both_sides(nodes: list[Node], port: int) -> None:
     one, two = nodes
     await drop(two, "--dport", str(port))
-    [there] = await told(one, "ports")
+    [there] = await problems(one, "ports")
     assert f"{two.address}:{port} (no answer" in there["what"]
     assert f"port {port}" in there["remedy"]
-    [here] = await told(two, "ports")
+    [here] = await problems(two, "ports")
     assert f"port {port} from {one.name}" in here["what"]
     assert f"port {port} of this one" in here["remedy"]
 
@@ -93,21 +95,21 @@ async def test_a_blocked_port_is_named_on_both_sides(nodes: list[Node], port: in
 async def test_one_way_reachability_is_named_on_both_sides(nodes: list[Node]) -> None:
     one, two = nodes
     await drop(two, "-s", one.address, "--dport", "29991:29993")
-    [there] = await told(one, "ports")
+    [there] = await problems(one, "ports")
     assert f"{two.address}:29991" in there["what"]
-    [here] = await told(two, "ports")
+    [here] = await problems(two, "ports")
     assert f"from {one.name}" in here["what"]
 
 
-async def test_a_link_that_carries_next_to_nothing_is_named_on_both_sides(nodes: list[Node]) -> None:
+async def test_a_very_slow_link_is_named_on_both_sides(nodes: list[Node]) -> None:
     one, two = nodes
     await one.run("tc", "qdisc", "add", "dev", "eth0", *limit(NEXT_TO_NOTHING))
 
     for node, what in ((one, f"sends less than 32 kB/s to {two.name}"), (two, f"come from {one.name}")):
 
         async def found(node: Node = node, what: str = what) -> bool:
-            await asyncio.sleep(4)  # until what the last look sent has passed
-            return any(what in each["what"] for each in await told(node, "rates"))
+            await asyncio.sleep(4)  # lets the previous check's traffic drain
+            return any(what in each["what"] for each in await problems(node, "rates"))
 
         await until(found, 50)
 
@@ -123,7 +125,7 @@ async def test_registries_that_are_slow_or_silent_are_named(lab: Lab) -> None:
     await run("tc", "qdisc", "add", "dev", node.link, *limit(SLOW))
     await pull(node, MIRROR, registry, image)
     await agent.probe("v2/lib/app/manifests/v1?ns=gone.test")
-    what = [each["what"] for each in await told(node, "registries")]
+    what = [each["what"] for each in await problems(node, "registries")]
     assert any("gone.test has been down since" in each for each in what)
     assert any(f"{registry.name} sent this node only" in each for each in what)
 
@@ -133,7 +135,7 @@ async def test_lost_large_packets_are_named_on_both_sides_with_their_size(nodes:
     await drop(one, "-m", "length", "--length", f"{LARGE_PACKET_BYTES}:")
 
     async def found() -> bool:
-        here, there = await told(one, "packets"), await told(two, "packets")
+        here, there = await problems(one, "packets"), await problems(two, "packets")
         if not (here and there):
             return False
         assert "MTU" in here[0]["remedy"]
@@ -141,4 +143,4 @@ async def test_lost_large_packets_are_named_on_both_sides_with_their_size(nodes:
         size = int("".join(filter(str.isdecimal, here[0]["what"].partition(" bytes")[0])))
         return LARGE_PACKET_BYTES - 50 < size < LARGE_PACKET_BYTES
 
-    await until(found, 60)  # on a busy machine an answer may be late for another reason
+    await until(found, 60)  # on a busy machine a response may be late for another reason

@@ -45,7 +45,7 @@ class Release:
         await self.helm("upgrade", "--install", "--create-namespace", "skvaller", chart, *flags)
 
     async def write(self, secret):
-        """As the manual does it."""
+        """Replace the secret with the kubectl commands from the manual."""
         file = self.plane.directory / "secret"
         file.write_bytes(secret)
         kubectl = f"kubectl --kubeconfig={self.plane.kubeconfig} --namespace {self.namespace}"
