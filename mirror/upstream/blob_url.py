@@ -62,6 +62,7 @@ class BlobUrl:
         self.latency_s = min(latency_s, LATENCY_S_MAX)
         self._repeat = first.repeat
         self._url_expiry = _read_expiry(first)
+        self._token_expiry = _read_token_expiry(request)
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
@@ -70,7 +71,7 @@ class BlobUrl:
     @property
     def is_reusable(self) -> bool:
         """Whether further requests are likely to succeed without the registry's or the runtime's help."""
-        expiry = max(self._url_expiry, expires_at(self.request.authorization or "") or inf)
+        expiry = max(self._url_expiry, self._token_expiry)
         return self._unused_urls < 2 and expiry - time.time() > EXPIRY_MARGIN_S
 
     async def open_range(self, positions: range) -> Response:
@@ -147,7 +148,7 @@ class BlobUrl:
             response = await self._ask_registry(anonymous.in_part(part))
         except RefusedError as refusal:
             raise UnavailableError(f"the client's token has expired: {refusal}") from refusal
-        self.request = anonymous
+        self.request, self._token_expiry = anonymous, _read_token_expiry(anonymous)
         return response
 
 
@@ -155,6 +156,11 @@ def _read_expiry(response: Response) -> float:
     """The Unix time at which a signed URL expires, or 0 if unknown. S3 and GCS state a lifetime, and CDNs a time."""
     found = _EXPIRES.search(response.target) if response.other_origin else None
     return 0.0 if found is None else int(found[2]) + (time.time() if found[1] else 0.0)
+
+
+def _read_token_expiry(request: Request) -> float:
+    """Return the Unix time at which the request's token expires, or infinity if that is unknown."""
+    return expires_at(request.authorization or "") or inf
 
 
 def _is_unreachable(error: UnavailableError) -> bool:

@@ -326,6 +326,7 @@ class ParallelBody:
     async def _fetch(self, part: _Range) -> None:
         try:
             response = self._measured(await self._url.open_range(part.positions[part.received :]))
+            response.is_read_ahead = True
             async with aclosing(response), aclosing(response.chunks()) as chunks:
                 async for chunk in chunks:
                     part.add(chunk)

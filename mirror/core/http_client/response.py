@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 GATHER_BYTES: Final = 512 * 1024
 """A body is read when so much has arrived, less at both ends, or after `mirror.core.content.socket_to_file.GATHER_S`: a
 wake-up costs more than its bytes. More would take up the TCP window, which a distant registry needs."""
+READ_AHEAD_BYTES: Final = 1024 * 1024
+"""The size of each read for one of several parallel ranges. Their TCP windows add up, so each can spare more."""
 PARTIAL_RECORD_BYTES: Final = 20 * 1024
 """So many of the missing bytes may have left the socket already, in an incomplete TLS record."""
 
@@ -70,6 +72,8 @@ class Response:
         """How long the server may pause within the body."""
         self.splices = False
         """Whether `pieces` leaves a plain body in the socket. This needs a `length` and a `silence_s`."""
+        self.is_read_ahead = False
+        """Whether no reader waits for the body yet. It is then read in steps of `READ_AHEAD_BYTES`."""
         self.other_origin = ""
         """The server that sent it, if a redirect led away from the one that was asked."""
         self.target = ""
@@ -183,12 +187,17 @@ class Response:
 
     async def _read_gathered(self, left: int | None) -> bytes:
         """The next bytes, many at a time. A body of unknown length is not gathered: its end would be seen late."""
-        size = worth_waking(self._wanted - left, left - PARTIAL_RECORD_BYTES) if self._wanted and left else 0
+        size_max = READ_AHEAD_BYTES if self.is_read_ahead else GATHER_BYTES
+        size = min(left - PARTIAL_RECORD_BYTES, size_max) if left else 0
+        if self._wanted and left and not self.is_read_ahead:
+            size = min(size, worth_waking(self._wanted - left, left - PARTIAL_RECORD_BYTES))
         try:
-            if size <= 0 or self._buffered:
-                return await self.read()
-            with gathering(self.wake_for, min(size, GATHER_BYTES)):
-                return await self.read()
+            if self._buffered or size <= 0 or self.unread >= size:
+                await self.wait_for_body(size_max)
+            else:
+                with gathering(self.wake_for, size):
+                    await self.wait_for_body(size_max)
+            return self.at_hand()
         except TimeoutError as error:
             raise UnavailableError(f"the body broke off: it was silent for {self.silence_s or 0:g} s") from error
         except OSError as error:
