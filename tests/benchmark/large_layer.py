@@ -13,6 +13,7 @@ import asyncio
 import os
 import re
 import time
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -34,6 +35,7 @@ SIDES = {
     "direct, 8 ranges": {"side": NO_MIRROR, **RANGES},
     "mirror": {"side": CHECKOUT},
     "mirror, 8 ranges": {"side": CHECKOUT, **RANGES},
+    "mirror, 30 layers": {"side": CHECKOUT, "max_concurrent_downloads": 30},
     "last release": {"side": LAST_RELEASE},
 }
 
@@ -57,11 +59,15 @@ SCENES = {
     "link": Scene((200,), 70, ("last release", "mirror"), link_mbit=200),
     "small": Scene((10,) * 12, 10, ("last release", "mirror")),
     "python": Scene((), 70),
+    "memory": Scene((70,) * 30, 3, ("mirror, 30 layers",)),
 }
 
 
 class Run(NamedTuple):
-    """`copies` counts what the blob store wrote to its sockets, and `received` what crossed the nodes' links."""
+    """`copies` counts what the blob store wrote to its sockets, and `received` what crossed the nodes' links.
+
+    `memory_mb` is the agent's peak resident memory plus the peak of its spool files in memory.
+    """
 
     seconds: float
     copies: float
@@ -106,10 +112,13 @@ async def run(cluster: OrdinaryCluster, scene: Scene, side: str, image: Image) -
     await asyncio.gather(asyncio.to_thread(os.sync), asyncio.sleep(YOUNG_S if pids else 0))
     cluster.registry.forget()
     cpu_before = sum(map(cpu_s, pids))
+    spooled = [0.0]
+    sampling = asyncio.create_task(sample_spool(pids, spooled))
     if scene.download_only:
         seconds = await download(cluster, nodes[0], image)
     else:
         seconds = max(await cluster.roll_out(image, nodes, apart_s=1, timeout_s=600))
+    sampling.cancel()
     received = sum(int(Path(f"/sys/class/net/{node.link}/statistics/tx_bytes").read_text()) for node in nodes)
     paths = [each.path for each in cluster.registry.front.requests]
     result = Run(
@@ -118,7 +127,7 @@ async def run(cluster: OrdinaryCluster, scene: Scene, side: str, image: Image) -
         received / len(nodes) / image.size(),
         sum(path.endswith(str(layer)) for path in paths for layer in image.layers()),
         (sum(map(cpu_s, pids)) - cpu_before) / len(nodes) / (image.size() / 1e9),
-        max(map(peak_memory_mb, pids), default=0),
+        max(map(peak_memory_mb, pids), default=0) + max(spooled),
     )
     await asyncio.gather(*(agent.process.stop() for agent in cluster.agents))
     await asyncio.gather(*(node.containerd.stop() for node in nodes))
@@ -135,6 +144,20 @@ async def download(cluster: OrdinaryCluster, node: Node, image: Image) -> float:
     began = time.monotonic()
     await node.run(*curl, f"{server}/v2/team/app/blobs/{layer}?ns={registry.name}")
     return time.monotonic() - began
+
+
+async def sample_spool(pids: list[int], samples_mb: list[float]) -> None:
+    """Record the size of each agent's files in memory. Its container is charged for them, but its RSS omits them."""
+    while True:
+        for pid in pids:
+            sizes = {}
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if str(descriptor.readlink()).startswith("/memfd:"):
+                        status = descriptor.stat()
+                        sizes[status.st_ino] = status.st_blocks * 512
+            samples_mb.append(sum(sizes.values()) / MB)
+        await asyncio.sleep(0.25)
 
 
 def cpu_s(pid: int) -> float:
