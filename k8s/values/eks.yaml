@@ -9,8 +9,8 @@
 # https://github.com/awslabs/amazon-eks-ami/blob/main/nodeadm/internal/containerd/config.template.toml
 # https://github.com/containerd/containerd/issues/12415
 #
-# Keep nodeadm's feature gate FastImagePull off. It switches to the SOCI snapshotter, which downloads every layer from
-# the registry by itself.
+# Keep nodeadm's feature gate FastImagePull off. It switches to the SOCI snapshotter, whose parallel pull mode (as of
+# 0.16.1) downloads every layer from the registry, even if its own settings name a mirror.
 containerd:
   pinBytesMax: 25%
 
