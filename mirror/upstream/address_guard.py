@@ -1,14 +1,14 @@
-"""Where the agent may be led to by others: not to this machine itself, and not to a cloud's metadata service.
+"""Prevents server-side request forgery: refuses connections to this machine and to cloud metadata services.
 
-Which registry is asked is the client's choice (`ns`), and where that leads is the choice of the name's DNS and of
-redirects. Whoever controls one of them could reach, through an agent on the host network, what only the node itself
-should. So the decision is taken on the address, at the moment of connecting: nothing can change in between.
+The client chooses the registry (`ns`), and DNS and redirects choose its address. The agent runs on the host network, so
+an attacker who controls one of these could reach services that are meant only for the node. The guard therefore checks
+the address at the moment of connecting, when it can no longer change.
 
-Refused are loopback, link-local (which holds most metadata services), multicast, the unspecified address, and the
-metadata services that live elsewhere, also as an IPv6 address carries them: mapped, compatible, translated, by NAT64,
-6to4 or Teredo. Private networks are allowed, since registries live there. What the operator configured is allowed
-wherever it is: the endpoints of registries and a proxy from the environment. Behind a proxy it is the proxy that
-connects, and only addresses that stand in the URL itself, the first or one that a redirect leads to, are checked.
+It refuses loopback, link-local (where most metadata services are), multicast, the unspecified address and the other
+known metadata services. It also refuses them inside an IPv6 address: mapped, compatible, translated, NAT64, 6to4 or
+Teredo. Private networks are allowed, because many registries are there. The registry endpoints and proxies that the
+operator configured are allowed at any address. A proxy resolves names itself, so behind one the guard checks only
+literal addresses, in the first URL and in redirects.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ METADATA_ADDRESSES: Final = frozenset(
         "fd20:ce::254",  # Google Cloud
     )
 )
-"""Those of the clouds' metadata services that no other rule covers."""
+"""The cloud metadata services that no other rule covers."""
 
 _LAST_32_BITS: Final = tuple(
     IPv6Network(text)
@@ -51,24 +51,24 @@ _LAST_32_BITS: Final = tuple(
 )
 """The networks whose addresses end with an IPv4 address."""
 _SITE_NAT64: Final = IPv6Network("64:ff9b:1::/48")
-"""NAT64 of a site's own, RFC 8215."""
+"""The prefix for local NAT64 (RFC 8215)."""
 _PORTS: Final = {"http": 80, "https": 443}
 
 
 def is_refused(text: str) -> bool:
-    """Whether an address is one that only the node itself should reach."""
+    """Whether an address is reserved for the node itself."""
     address = ip_address(text.partition("%")[0])
     return any(
         each.is_loopback or each.is_link_local or each.is_multicast or each.is_unspecified or each in METADATA_ADDRESSES
-        for each in (address, *_carried(address))
+        for each in (address, *_embedded_ipv4(address))
     )
 
 
 class AddressGuard:
-    """Both ends of connecting: `resolve` looks names up, and `open_socket` checks the addresses.
+    """Resolves names in `resolve`, and checks the resulting addresses in `open_socket`.
 
     `configured` returns the URLs that the operator set, and is called for each decision. aiohttp can use the guard too,
-    with `resolver` and the middleware `check_request`.
+    through `resolver` and the middleware `check_request`.
     """
 
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:
@@ -84,86 +84,87 @@ class AddressGuard:
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Look a name up. The addresses of a configured name are allowed from then on. Raises `OSError`."""
+        """Resolve a name. If the operator configured it, its addresses are allowed from now on. Raises `OSError`."""
         if host == "invalid" or host.endswith(".invalid"):
             raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
         results = await self._names.look_up(host, port, family)
-        if (place := (host.lower(), port)) in self._places():
+        if (place := (host.lower(), port)) in self._configured_hosts():
             self._resolved[place] = frozenset(_address(each["host"]) or each["host"] for each in results)
         return results
 
     async def close(self) -> None:
-        """Cancel the look-ups in progress."""
+        """Cancel the DNS lookups in progress."""
         await self._names.close()
 
     def check_url(self, url: str) -> None:
-        """Refuse an address that stands in the URL itself. Raises `OSError`."""
+        """Raise `OSError` if the URL's host is a literal address that is refused."""
         self.check_place(*_host_and_port(url))
 
     async def check_request(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-        """The same for each request and each redirect, as a middleware of aiohttp."""
+        """Check the host of each request and each redirect. This is a middleware for aiohttp."""
         self.check_place((request.url.raw_host or "").lower(), request.url.port or 0)
         return await handler(request)
 
     def open_socket(self, info: Any) -> socket.socket:
-        """A socket to connect to what was resolved. Raises `OSError` when it is refused."""
+        """Create a socket for a resolved address. Raises `OSError` if the address is refused."""
         family, kind, protocol, _, place = info
         self._check(str(place[0]), int(place[1]))
         return socket.socket(family, kind, protocol)
 
     def check_place(self, host: str, port: int) -> None:
-        """The same for a host in lower case, and a port."""
+        """Raise `OSError` if `host`, in lower case, is a literal address that is refused at this port."""
         if (address := _address(host)) is not None:
             self._check(address, port)
 
     def _check(self, address: str, port: int) -> None:
-        address = _address(address) or address  # what stands in a URL comes as it is written there
+        address = _address(address) or address  # a URL may spell the address in an unusual way
         if is_refused(address) and (address, port) not in self._allowed():
             reason = f"{address} port {port} is for this node alone; configure the registry to allow it"
             raise PermissionError(errno.EACCES, reason)
 
     def _allowed(self) -> set[tuple[str, int]]:
         allowed = set()
-        for host, port in self._places():
+        for host, port in self._configured_hosts():
             address = _address(host)
             addresses = self._resolved.get((host, port), frozenset()) if address is None else {address}
             allowed |= {(each, port) for each in addresses}
         return allowed
 
-    def _places(self) -> list[tuple[str, int]]:
+    def _configured_hosts(self) -> list[tuple[str, int]]:
         return [_host_and_port(url) for url in self._configured()]
 
 
-def _carried(address: IPv4Address | IPv6Address) -> list[IPv4Address]:
-    """The IPv4 addresses that an IPv6 one carries."""
+def _embedded_ipv4(address: IPv4Address | IPv6Address) -> list[IPv4Address]:
+    """Return the IPv4 addresses that are embedded in an IPv6 address."""
     if isinstance(address, IPv4Address):
         return []
-    carried = [address.sixtofour, *(address.teredo or ())]
+    embedded = [address.sixtofour, *(address.teredo or ())]
     if any(address in network for network in _LAST_32_BITS):
-        carried.append(IPv4Address(int(address) & 0xFFFFFFFF))
+        embedded.append(IPv4Address(int(address) & 0xFFFFFFFF))
     if address in _SITE_NAT64:
-        carried += _carried_by_site_nat64(address.packed)
-    return [each for each in carried if each is not None]
+        embedded += _embedded_by_site_nat64(address.packed)
+    return [each for each in embedded if each is not None]
 
 
-def _carried_by_site_nat64(octets: bytes) -> list[IPv4Address]:
-    """The IPv4 addresses that can be meant: the site's prefix may have 48, 56, 64 or 96 bits, and nobody says which.
+def _embedded_by_site_nat64(octets: bytes) -> list[IPv4Address]:
+    """Return the IPv4 addresses that may be embedded. The site's prefix has 48, 56, 64 or 96 bits, but we cannot tell
+    which.
 
-    Behind the IPv4 address all is 0, and the octet 8 is no part of it (RFC 6052, section 2.2). So one that ends with 0
-    looks like another of a shorter prefix, and is taken for that.
+    All octets after the IPv4 address are 0, and octet 8 is not part of it (RFC 6052, section 2.2). An address that ends
+    in 0 therefore looks like another address with a shorter prefix, and is read as that one.
     """
-    carried = []
+    embedded = []
     if any(octets[13:]) or not any(octets[9:12]):
-        carried.append(IPv4Address(octets[12:]))
+        embedded.append(IPv4Address(octets[12:]))
     for prefix in (6, 7, 8):
         behind = octets[prefix:8] + octets[9:]
         if behind[3] and not any(behind[4:]):
-            carried.append(IPv4Address(behind[:4]))
-    return carried
+            embedded.append(IPv4Address(behind[:4]))
+    return embedded
 
 
 def _address(host: str) -> str | None:
-    """The address that a host is, also one that is written as only the C library reads it (`127.1`, `0x7f000001`)."""
+    """Normalize a literal address, or return None for a name. Accepts the C library's forms (`127.1`, `0x7f000001`)."""
     with suppress(ValueError):
         return str(ip_address(host))
     with suppress(OSError, ValueError):

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mirror.core.http_client.response import Response
 
 LATENCY_S_MAX: Final = 0.5
-"""A slower response counts as this much, so that one outlier does not slow down `mirror.upstream.ramp`."""
+"""The upper limit for a measured latency, so that one outlier does not slow down `mirror.upstream.ramp`."""
 EXPIRY_MARGIN_S: Final = 10.0
 """If both the token and the URL may expire within this time, one last stream is opened, which outlives them."""
 ATTEMPTS_MAX: Final = 4
@@ -66,7 +66,7 @@ class BlobUrl:
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
-        self._unused_urls = 0  # in a row: the server refused each of them when it was first reused
+        self._unused_urls = 0  # the number of URLs in a row that the server refused when they were first reused
 
     @property
     def is_reusable(self) -> bool:
@@ -75,7 +75,7 @@ class BlobUrl:
         return self._unused_urls < 2 and expiry - time.time() > EXPIRY_MARGIN_S
 
     async def open_range(self, positions: range) -> Response:
-        """A response with exactly these bytes, once the first are here. Raises `UnavailableError`."""
+        """Request exactly these bytes, and return when the first have arrived. Raises `UnavailableError`."""
         began, part = _now(), ByteRange(positions.start, positions.stop - 1)
         response = await self._get(part)
         if response.status != 206 or response.length not in {None, len(positions)}:

@@ -1,4 +1,4 @@
-"""Connects to a registry: name look-up, the address guard, a proxy's tunnel, and TLS.
+"""Connects to a registry: the DNS lookup, the address guard, a proxy's tunnel, and TLS.
 
 Source: RFC 8305 (several addresses); RFC 9110 section 9.3.6 (CONNECT).
 """
@@ -38,7 +38,7 @@ LOGIN_WANTED: Final = 407
 
 
 class Route(NamedTuple):
-    """The way to a server. `tls` is a context, or else whether to verify the server with the system's CAs."""
+    """How a server is reached. `tls` is a context, or else whether to verify the server with the system's CAs."""
 
     server: Origin
     proxy: Url | None
@@ -59,7 +59,7 @@ class ConnectError(OSError):
 
 
 class ProxyRefusedError(OSError):
-    """A proxy did not pass a request on, so the server has said nothing."""
+    """A proxy refused a request, so the server never received it."""
 
     def __init__(self, proxy: Url, status: int) -> None:
         advice = ""
@@ -69,7 +69,7 @@ class ProxyRefusedError(OSError):
 
 
 class Dialer:
-    """Connects where the guard allows it, within `seconds` for all steps together."""
+    """Opens connections to addresses that the guard allows. `seconds` is the timeout for all steps together."""
 
     def __init__(self, guard: AddressGuard, seconds: float) -> None:
         self._guard = guard
@@ -77,7 +77,7 @@ class Dialer:
         self._contexts: dict[bool, asyncio.Task[ssl.SSLContext]] = {}
 
     async def connect(self, route: Route) -> Connection:
-        """A connection on which requests for the route's server can be sent. Raises `OSError`."""
+        """Open a connection on which requests to the route's server can be sent. Raises `OSError`."""
         first = route.proxy.origin if route.proxy else route.server
         async with asyncio.timeout(self._seconds):
             with _connecting_to(first):
@@ -107,7 +107,7 @@ class Dialer:
         )
 
     async def context(self, tls: ssl.SSLContext | bool) -> ssl.SSLContext:
-        """The context for a `Route.tls`. A thread reads the system's certificates when they are first needed."""
+        """Return the context for a `Route.tls`. A thread reads the system's certificates when they are first needed."""
         if not isinstance(tls, bool):
             return tls
         reading = self._contexts.get(tls)
@@ -142,7 +142,7 @@ def _connecting_to(origin: Origin) -> Iterator[None]:
 
 
 def _is_usable(reading: asyncio.Task[ssl.SSLContext]) -> bool:
-    """OpenSSL does not report a failure to read the certificates, such as a lack of file descriptors."""
+    """Whether the certificates were read. OpenSSL does not report a failure, such as a lack of file descriptors."""
     if reading.cancelled() or reading.exception() is not None:
         return False
     context = reading.result()

@@ -1,7 +1,8 @@
-"""What the names of registries mean: remembered, so that name servers that do not answer hold up no pull twice.
+"""A DNS cache for registry names, so that unresponsive name servers delay only one pull.
 
-Whoever asks waits for `ANSWER_S_MAX`, once, while the look-up goes on. From then on the last known addresses count, or
-there are none, at once, until a look-up ends. A runtime has a resolver of its own, which may do better.
+The first request waits up to `ANSWER_S_MAX`, and the lookup continues in the background. Until a lookup ends, later
+requests get the last known addresses immediately, or fail immediately if there are none. The runtime then uses its own
+resolver, which may work.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ if TYPE_CHECKING:
     from aiohttp.abc import ResolveResult
 
 ANSWER_S_MAX: Final = 0.9
-"""How long a name server may take. A pull waits this long, once, if none answers, and a dead end may cost it 1 s."""
+"""The timeout for a name server. An unresponsive server may delay one pull by at most 1 s."""
 FRESH_S: Final = 10.0
-"""How long addresses count before they are asked for again."""
+"""How long cached addresses are used without a new lookup."""
 NAMES_MAX: Final = 1024
-"""Names that are remembered; the one that was asked for longest ago goes first."""
+"""The maximum number of cached names. The least recently used one is dropped first."""
 
 
 class Names:
-    """The names that were asked for, each with a port."""
+    """The cached addresses for each host, port and address family."""
 
     def __init__(self) -> None:
         self._names: OrderedDict[tuple[str, int, AddressFamily], _Name] = OrderedDict()
 
     async def look_up(self, host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
-        """The addresses of a host. Raises `OSError` when there are none, or none are known in time."""
+        """Return the addresses of a host. Raises `OSError` if it has none, or if none are known in time."""
         key = host, port, family
         name = self._names.setdefault(key, _Name())
         self._names.move_to_end(key)
@@ -40,13 +41,13 @@ class Names:
         return await name.look_up(*key)
 
     async def close(self) -> None:
-        """Look up nothing more."""
+        """Cancel the lookups in progress."""
         for name in self._names.values():
             name.close()
 
 
 async def resolve(host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
-    """Ask the system. Raises `OSError`."""
+    """Query the system's resolver. Raises `OSError`."""
     found = await asyncio.get_running_loop().getaddrinfo(
         host, port, family=family, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
     )
@@ -58,37 +59,37 @@ async def resolve(host: str, port: int, family: AddressFamily) -> list[ResolveRe
 
 
 class _Name:
-    """What is known of one name; `asking` is the look-up under way."""
+    """The cached addresses of one name, and its lookup in progress."""
 
     def __init__(self) -> None:
         self._addresses: list[ResolveResult] = []
         self._known_at = float("-inf")
-        self._is_silent = False
-        self._asking: asyncio.Task[list[ResolveResult]] | None = None
+        self._has_timed_out = False
+        self._lookup: asyncio.Task[list[ResolveResult]] | None = None
 
     async def look_up(self, host: str, port: int, family: AddressFamily) -> list[ResolveResult]:
         if asyncio.get_running_loop().time() - self._known_at < FRESH_S:
             return self._addresses
-        asking = self._asking
-        if asking is None:
-            asking = self._asking = asyncio.create_task(resolve(host, port, family))
-            asking.add_done_callback(self._answered)
-        await asyncio.wait({asking}, timeout=0 if self._is_silent else ANSWER_S_MAX)
-        if asking.done() and not asking.cancelled():  # `close` cancels the look-up, but not this request
-            return asking.result()
-        self._is_silent = True
+        lookup = self._lookup
+        if lookup is None:
+            lookup = self._lookup = asyncio.create_task(resolve(host, port, family))
+            lookup.add_done_callback(self._lookup_ended)
+        await asyncio.wait({lookup}, timeout=0 if self._has_timed_out else ANSWER_S_MAX)
+        if lookup.done() and not lookup.cancelled():  # `close` cancels the lookup, but not this request
+            return lookup.result()
+        self._has_timed_out = True
         if not self._addresses:
             raise TimeoutError(f"the name servers do not answer for {host}")
         return self._addresses
 
     def close(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._lookup is not None:
+            self._lookup.cancel()
 
-    def _answered(self, asking: asyncio.Task[list[ResolveResult]]) -> None:
-        self._asking = None
-        if asking.cancelled():
+    def _lookup_ended(self, lookup: asyncio.Task[list[ResolveResult]]) -> None:
+        self._lookup = None
+        if lookup.cancelled():
             return
-        self._is_silent = False
-        if asking.exception() is None:
-            self._addresses, self._known_at = asking.result(), asyncio.get_running_loop().time()
+        self._has_timed_out = False
+        if lookup.exception() is None:
+            self._addresses, self._known_at = lookup.result(), asyncio.get_running_loop().time()

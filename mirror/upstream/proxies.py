@@ -1,7 +1,8 @@
-"""Which proxy leads to a URL, as the environment says: by the rules of Go, so that agent and containerd take one way.
+"""Chooses the proxy for a URL from the environment. It follows Go's rules, so the agent uses the same route as
+containerd.
 
-`NO_PROXY` lists names, which include those below them, addresses, networks (`10.0.0.0/8`) and `*`. What is on this
-machine is never asked through a proxy.
+`NO_PROXY` lists names (which include their subdomains), addresses, networks (`10.0.0.0/8`) and `*`. Requests to
+localhost and loopback addresses never use a proxy.
 
 Source: the documentation of `golang.org/x/net/http/httpproxy`, type `Config`.
 """
@@ -23,7 +24,7 @@ _PORTS: Final = {"http": "80", "https": "443"}
 
 @dataclass(frozen=True, slots=True)
 class Proxies:
-    """The proxies for `http` and `https` (their URLs, "" for none), and what is asked without them."""
+    """The URLs of the proxies for `http` and `https` ("" for none), and the hosts that are reached directly."""
 
     http: str = field(default="", repr=False)
     https: str = field(default="", repr=False)
@@ -31,7 +32,7 @@ class Proxies:
 
     @classmethod
     def read(cls, environment: Mapping[str, str]) -> Proxies:
-        """Read the variables; those in capitals come first."""
+        """Read the proxy variables. The upper-case spelling takes precedence."""
 
         def value(name: str) -> str:
             return environment.get(name) or environment.get(name.lower(), "")
@@ -45,11 +46,11 @@ class Proxies:
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """Where the proxies are."""
+        """The URLs of the proxies that are set."""
         return tuple(url for url in (self.http, self.https) if url)
 
     def find(self, url: str) -> str | None:
-        """The URL of the proxy for a URL; None when it is to be asked directly."""
+        """Return the URL of the proxy for a URL, or None for a direct connection."""
         parts = urlsplit(url)
         host = (parts.hostname or "").lower()
         address = _read_address(host)
@@ -63,7 +64,9 @@ class Proxies:
 
 @dataclass(frozen=True, slots=True)
 class Exempt:
-    """An entry of `NO_PROXY`: a network, or the end of a name (`.corp`; "" for all); `port` is "" for every port."""
+    """An entry of `NO_PROXY`: a network, or a domain suffix (`.corp`, or "" for all). An empty `port` matches
+    any port.
+    """
 
     network: IPv4Network | IPv6Network | None = None
     suffix: str = ""
@@ -72,7 +75,7 @@ class Exempt:
 
     @classmethod
     def read(cls, entry: str) -> Exempt | None:
-        """Read an entry in lower case; None when it has no meaning."""
+        """Parse an entry in lower case. Returns None if it has no host."""
         with suppress(ValueError):
             return cls(ip_network(entry, strict=False))
         host, port = entry, ""
@@ -87,7 +90,7 @@ class Exempt:
         return cls(suffix=f".{host.removeprefix('.')}", names_itself=host[0] != ".", port=port) if host else None
 
     def matches(self, host: str, address: IPv4Address | IPv6Address | None, port: str) -> bool:
-        """Whether a host at a port is meant."""
+        """Whether this entry covers a host and port."""
         if self.port not in {"", port}:
             return False
         if self.network is not None:
@@ -96,7 +99,7 @@ class Exempt:
 
 
 def _read_url(text: str) -> str:
-    """A proxy's URL. The default scheme is http, and the login is all before the last `@`, escaped or not.
+    """Normalize a proxy's URL. The default scheme is http. Everything before the last `@` is the login, and is escaped.
 
     Otherwise a `#` or `/` in a password would turn its first part into a port, which error messages quote.
     """

@@ -24,9 +24,11 @@ TRIAL_SAMPLES: Final = 4
 GAIN_MIN: Final = 0.3
 """A new connection has to add this share of what an old one carried."""
 BLOCKED_SHARE_MAX: Final = 0.5
-"""A download that waits for its reader for more of the time gets no further connections."""
+"""A download that waits for its reader for a larger share of the time gets no further connections."""
 LEFT_S_MIN: Final = 1.5
-"""A stream that ends sooner is left alone. Leaving it loses the bytes in flight, which are those of one round trip."""
+"""A stream that will end sooner is not split. Closing it loses the bytes in flight, which are those of one
+round trip.
+"""
 PAUSE_S: Final = 2.0
 PAUSE_FACTOR: Final = 4
 """The pause after the first failed trial or range, and how much longer each further one is."""

@@ -55,9 +55,11 @@ RANGE_S: Final = 0.5
 need fewer requests, but reach the reader and its followers in larger bursts."""
 RANGE_LATENCIES: Final = 4
 OVERLAP_BYTES: Final = 4096
-"""So many bytes come from both the stream and the first range. A proxy may put the right header on the wrong bytes."""
+"""The number of bytes that both the stream and the first range deliver, so that they can be compared. A proxy may put
+the right header on the wrong bytes.
+"""
 BACKLOG_BYTES_MAX: Final = 2 * 1024 * 1024
-"""If more waits in the stream's socket, this node is the limit, and closing the stream would lose those bytes."""
+"""If more bytes wait in the stream's socket, this node is the bottleneck, and closing the stream would lose them."""
 LATE_S: Final = 2.5
 """How long the stream waits for the first range to begin. A cache that is still filling holds it back for longer."""
 REFUSED_S: Final = 600.0
@@ -70,7 +72,9 @@ _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has
 
 
 def is_worth_splitting(request: Request, positions: range) -> bool:
-    """A client that names the end of its range splits the blob itself, or measures one connection."""
+    """Whether enough bytes are requested. A client that names the end of its range splits the blob itself, or measures
+    one connection.
+    """
     return len(positions) >= BLOB_BYTES_MIN and (request.range is None or request.range.last is None)
 
 
@@ -126,7 +130,7 @@ class Downloads:
         return self.connections_max > 1 and self._refused_until.get(registry, 0.0) <= _now()
 
     def refused(self, registry: str, why: str) -> None:
-        """Request no ranges from a registry for a while."""
+        """Record that a registry has refused a range. It gets no ranges for `REFUSED_S`."""
         if self.may_split(registry):
             log.warning("layers from %s use one connection for %.0f minutes: %s", registry, REFUSED_S / 60, why)
         now = _now()
@@ -134,7 +138,9 @@ class Downloads:
         self._refused_until[registry] = now + REFUSED_S
 
     def reserve(self, body: ParallelBody, wanted: int, connections: int) -> int:
-        """Reserve memory for a range, within an equal share for each download. Returns its size, or 0 for not now."""
+        """Reserve memory for a range, within an equal share for each download. Returns its size, or 0 if none
+        is free.
+        """
         held = self._reserved.setdefault(body, 0)
         share = MEMORY_BYTES // len(self._reserved)
         # Ranges end out of order, so the share has to hold more of them than there are connections.
@@ -149,13 +155,15 @@ class Downloads:
         self._reserved[body] -= size
 
     def leave(self, body: ParallelBody) -> None:
-        """The download has no ranges and wants none, so the others get its share."""
+        """Pass the share of a download that needs no more ranges to the other downloads."""
         if self._reserved.pop(body, None) is not None and not self._reserved and _malloc_trim:
             _malloc_trim(0)  # or an idle agent would keep the memory of its last ranges
 
 
 class ParallelBody:
-    """The `positions` of a blob, which `stream` has begun to send. `discarded` counts bytes that came in vain."""
+    """The `positions` of a blob, which `stream` has begun to send. `discarded` counts bytes that arrived but were not
+    used.
+    """
 
     def __init__(
         self, downloads: Downloads, url: BlobUrl, stream: Response, positions: range, discarded: Callable[[int], None]
@@ -206,7 +214,7 @@ class ParallelBody:
             await asyncio.wait(self._tasks)
 
     async def _read_stream(self) -> AsyncGenerator[bytes, None]:
-        """The stream's bytes up to the first range, or to the end."""
+        """Yield the stream's bytes up to the first range, or to the end."""
         if self._stream is None:
             opening = self._own(asyncio.create_task(self._open_stream()))
             await asyncio.wait([opening])
@@ -252,7 +260,7 @@ class ParallelBody:
         return False
 
     async def _read_range(self) -> AsyncGenerator[bytes, None]:
-        """The bytes of the first range, as far as they arrive."""
+        """Yield the bytes of the first range as they arrive."""
         first = self._ranges[0]
         while first.chunks or not first.has_ended:
             if first.chunks:
@@ -293,7 +301,7 @@ class ParallelBody:
                 self._request(part)
 
     def _start_ranges(self) -> None:
-        """Give each idle connection the next range, as far as there is memory."""
+        """Request the next range on each idle connection, as long as there is memory."""
         connections = self._ramp.connections
         if connections == 1 or self._is_closed or not self._downloads.may_split(self._registry):
             if not self._ranges:
@@ -366,7 +374,7 @@ class ParallelBody:
             log.debug("%s: %d connections at %.1f MB/s", self._url.request.digest, ramp.connections, ramp.rate / 1e6)
 
     def _progress(self) -> Progress:
-        """Bytes count when they reach the socket. They are read in batches, which would make the rates jump."""
+        """Count bytes when they reach the socket. They are read in batches, which would make the rates jump."""
         own_bytes = self._received + sum(each.unread for each in self._responses)
         return Progress(_now(), own_bytes, self._downloads.node_bytes(), self._blocked_s)
 

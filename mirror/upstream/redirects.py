@@ -1,8 +1,8 @@
-"""Which server gets a client's credentials when a registry redirects.
+"""Decides which server gets a client's credentials when a registry redirects.
 
-The registry itself gets them, also after a redirect from http to https. Another server gets a token, but never a
-password, and only if the token can be no one else's: that server challenged an anonymous request, and the registry
-never did. This is the case for a custom domain in front of a public registry. Storage behind a registry gets nothing.
+The registry itself gets them, also after a redirect from http to https. Another server never gets a password. It gets a
+token only if that must be its own: it has challenged an anonymous request, and the registry never has. This is the case
+for a custom domain in front of a public registry. A blob store behind a registry gets no credentials.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     Fields = Sequence[tuple[str, str]]
 
 REGISTRIES_MAX: Final = 1024
-"""Registries whose challenger is remembered. Beyond that, no token follows a redirect of a further registry."""
+"""The maximum number of registries whose challenger is remembered. For any others, no token follows a redirect."""
 
 _CREDENTIALS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
 
@@ -44,7 +44,7 @@ class Challengers:
             self._challengers[registry] = server
 
     def allowed(self, registry: Origin, server: Origin, headers: Fields) -> list[tuple[str, str]]:
-        """The headers that may be sent to a server after a redirect has left the registry."""
+        """Return the headers that may be sent to a server after a redirect has left the registry."""
         is_downgrade = (registry.scheme, server.scheme) == ("https", "http")
         gets_token = self._challengers.get(registry) == server and not is_downgrade
         return [

@@ -1,4 +1,4 @@
-"""URLs as a client needs them: whom to connect to, and what to ask for there, byte for byte as it was written.
+"""Splits a URL into the server to connect to and the target to request. The target keeps its exact bytes.
 
 Source: RFC 9110 sections 4.2 (http and https URIs), 4.3.1 (origin) and 10.2.2 (Location).
 """
@@ -17,7 +17,7 @@ _NOT_IN_TARGET: Final = re.compile(r"[^\x21-\x7e]+")
 
 
 class Origin(NamedTuple):
-    """A server: scheme and host in lower case, an IPv6 address without brackets."""
+    """A server. The scheme and host are in lower case, and an IPv6 address has no brackets."""
 
     scheme: str
     host: str
@@ -30,11 +30,11 @@ class Origin(NamedTuple):
 
     @property
     def authority(self) -> str:
-        """The same without the scheme's usual port."""
+        """`host:port`, or only the host if the port is the scheme's default."""
         return self.address.removesuffix(f":{_PORTS[self.scheme]}")
 
     def with_tls(self) -> Origin:
-        """Where a server leads that only wants its clients to use TLS."""
+        """Return the same server with https. The default port becomes 443, and any other port stays."""
         return Origin("https", self.host, 443 if self.port == _PORTS[self.scheme] else self.port)
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ class Url(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Url:
-        """Read an absolute URL. Only what cannot stand in a request's line is escaped. Raises ValueError."""
+        """Parse an absolute URL. Only characters that a request line cannot contain are escaped. Raises ValueError."""
         match = _URL.match(text)
         if match is None:
             raise ValueError(f"{text.partition(':')[0][:16]!r} does not begin an http or https URL with a host")
@@ -59,7 +59,7 @@ class Url(NamedTuple):
         return cls(origin, target if target.startswith("/") else f"/{target}", login)
 
     def join(self, location: str) -> Url:
-        """Where a redirect from here leads. Raises ValueError."""
+        """Return the URL that a redirect from this one names. Raises ValueError."""
         return Url.parse(location if _URL.match(location) else urljoin(f"{self.origin}{self.target}", location))
 
 

@@ -1,1 +1,4 @@
-"""What a source of content is, and how its bytes are verified, resumed, measured and put into a file."""
+"""The `Source` interface, and the code that verifies, resumes, measures and stores the bytes of a source.
+
+Read `source.py` first.
+"""

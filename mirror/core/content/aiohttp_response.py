@@ -1,7 +1,7 @@
 """Reads small responses with aiohttp.
 
-aiohttp takes 10 MB of memory and a tenth of a second to load, so an agent imports from here only for a seed
-that is a Lease or a page.
+aiohttp takes 10 MB of memory and a tenth of a second to load, so an agent imports this module only if its seeds come
+from a Kubernetes Lease or an HTTP page.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from typing import Final
 import aiohttp
 
 CLIENT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
-"""What aiohttp raises for anything wrong between it and the server (ValueError: a URL it cannot use)."""
+"""The errors that aiohttp raises for a failed request. ValueError means that it cannot use the URL."""
 
 
 async def read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    """The whole body. Raises one of `CLIENT_ERRORS`, also when it is too large."""
+    """Read the whole body. Raises one of `CLIENT_ERRORS`, also if it exceeds `bytes_max`."""
     data = bytearray()
     async for chunk in response.content.iter_any():
         data += chunk

@@ -1,11 +1,13 @@
-"""What a body is made of: pieces, which the consumer moves in the best way it has.
+"""The parts that a body consists of. Each consumer moves them in the most efficient way that it supports.
 
-A piece is bytes in memory, a part of a file, bytes that will arrive on a connection, or bytes that arrive in the
-consumer's own file (only with `Request.gaps`). The zero-copy server moves files and connections without reading them
+These parts are called `Piece` in the code, but are unrelated to the pieces that peers exchange (`piece_state`). A part
+is bytes in memory, a range of a file, bytes that will arrive on a connection, or bytes that arrive in the consumer's
+own file (only with `Request.gaps`). The zero-copy server moves files and connections without reading them
 (`mirror.core.http_server.zero_copy`). Other consumers use `read_piece`.
 
-The consumer sets `sent` to how far it got, and then asks for the next piece. The body's generator then sees whether
-its source broke off (`sent < length`), and where. A consumer whose own client is gone closes the generator instead.
+The consumer sets `sent` to the number of bytes that it has moved, and then requests the next part. The body's generator
+then sees whether its source broke off (`sent < length`), and where. If the consumer's own client is gone, the consumer
+closes the generator instead.
 """
 
 from __future__ import annotations
@@ -26,17 +28,18 @@ if TYPE_CHECKING:
 FILE_READ_BYTES: Final = 1024 * 1024
 """How much of a file is read at a time, in a thread. Larger reads cost memory per transfer and save little."""
 SOCKET_READ_BYTES: Final = 64 * 1024
-"""How much is read from a connection at a time; the event loop turns between two reads. A server without zero copy
-holds that much for each client that is slow."""
+"""How much is read from a connection at a time. Other tasks run between two reads. A server without zero copy buffers
+this much for each slow client.
+"""
 NOT_KEPT: Final = "its bytes are kept no longer"
 
 
 @dataclass(slots=True)
 class FilePiece:
-    """`length` bytes of a file from `start` on. The descriptor is the body's, open until the body is closed.
+    """`length` bytes of a file from `start` on. The body owns the descriptor, and keeps it open until it is closed.
 
-    `is_kept` says whether the bytes are still there. The consumer calls it on the event loop, after each read into
-    memory and before each call that moves bytes. `more` is ignored; earlier releases pass it.
+    `is_kept` returns whether the bytes are still in the file. The consumer calls it on the event loop, after each read
+    into memory and before each call that moves bytes. `more` is ignored, and exists because earlier releases pass it.
     """
 
     descriptor: int
@@ -45,15 +48,16 @@ class FilePiece:
     is_kept: Callable[[], bool] = lambda: True
     sent: int = 0
     failure: str = ""
-    """Why `sent` is less than `length`, in words for a log."""
+    """Why `sent` is less than `length`, as a message for the log."""
     more: object = None
 
 
 @dataclass(slots=True)
 class SocketPiece:
-    """The next `length` bytes of a non-blocking connection, which is the body's; nobody else reads from it.
+    """The next `length` bytes of a non-blocking connection. The body owns the connection, and no other code reads from
+    it.
 
-    A source that is silent for `silence_s`, while its bytes would be taken, has broken off.
+    The source has broken off if the consumer waits `silence_s` for bytes and none arrive.
     """
 
     socket: socket.socket
@@ -61,7 +65,7 @@ class SocketPiece:
     silence_s: float
     sent: int = 0
     failure: str = ""
-    """Why `sent` is less than `length`, in words for a log."""
+    """Why `sent` is less than `length`, as a message for the log."""
 
 
 @dataclass(slots=True)
@@ -72,21 +76,21 @@ class GapsPiece:
     length: int
     sent: int = 0
     failure: str = ""
-    """Why no more pieces arrive, in words for a log."""
+    """Why no more pieces arrive, as a message for the log."""
 
 
 Piece = bytes | FilePiece | SocketPiece | GapsPiece
 
 
 def moved(piece: Piece) -> int:
-    """How many bytes of a piece the consumer took; known when it asks for the next one."""
+    """Return how many bytes of a piece the consumer has taken. This is final once it requests the next piece."""
     return len(piece) if isinstance(piece, bytes) else piece.sent
 
 
 async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
-    """Read a piece as chunks of bytes. `sent` counts the chunks that were taken.
+    """Read a piece as chunks of bytes. `sent` counts the bytes that the consumer has taken.
 
-    Ends early, with `failure` set, when the source does: the body's generator finds out when it is resumed.
+    If the source ends early, this sets `failure` and returns. The body's generator sees that when it continues.
     """
     if isinstance(piece, bytes):
         yield piece
@@ -109,13 +113,13 @@ async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
 
 
 async def _read_file(piece: FilePiece) -> bytes:
-    """In a thread: the disk never holds up the event loop."""
+    """Read in a thread, so that the disk never blocks the event loop."""
     wanted = min(FILE_READ_BYTES, piece.length - piece.sent)
     return await in_thread(os.pread, piece.descriptor, wanted, piece.start + piece.sent)
 
 
 async def _read_socket(piece: SocketPiece) -> bytes:
-    await asyncio.sleep(0)  # a source that is always ahead would keep the loop to itself
+    await asyncio.sleep(0)  # otherwise a source that always has bytes ready would starve other tasks
     wanted = min(SOCKET_READ_BYTES, piece.length - piece.sent)
     try:
         async with asyncio.timeout(piece.silence_s):

@@ -1,4 +1,4 @@
-"""The config `{}` of artifacts that have none: no client fetches it, so no node has it, but everybody knows its bytes.
+"""Serves `{}`, the config of artifacts that have none. Clients do not download it, so no node may have it.
 
 Source: OCI image-spec 1.1, manifest.md ("Guidance for an Empty Descriptor").
 """
@@ -18,7 +18,7 @@ _DIGESTS: Final = frozenset(Digest.of(_BYTES, algorithm) for algorithm in ("sha2
 
 
 def find_empty_config(request: Request) -> Content | None:
-    """The empty config, if that is what is asked for."""
+    """Return the empty config if the request is for its digest, and otherwise None."""
     if request.kind is not Kind.BLOB or request.digest not in _DIGESTS:
         return None
     return Content(Descriptor(OCTET_STREAM, request.digest, len(_BYTES)), *part_in_memory(_BYTES, request), "store")

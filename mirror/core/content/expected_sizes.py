@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 SIZES_MAX: Final = 16384
-"""About 5 MB. The oldest size is dropped first."""
+"""The maximum number of sizes, which take about 5 MB. The oldest is dropped first."""
 _IMAGE_TYPES: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
 
 
@@ -35,12 +35,14 @@ class ExpectedSizes:
         self._sizes: OrderedDict[tuple[Repository, Digest], int] = OrderedDict()
 
     def expected(self, request: Request) -> Request:
-        """The request with the size that its object has to have, where that is known (`Request.size`)."""
+        """Return the request with the size that its object must have, if that is known (`Request.size`)."""
         size = self._sizes.get((request.repository, request.digest))
         return request if size is None else replace(request, size=size)
 
     async def learn(self, request: Request, content: Content) -> Content:
-        """The same content. A manifest is read into memory, and what it lists is remembered."""
+        """If the content is a whole manifest, read it into memory and record the sizes that it lists. Returns
+        `content`.
+        """
         if request.kind is Kind.MANIFEST and content.positions and not content.partial:
             data = await read_all(content.body, MANIFEST_BYTES_MAX)
             sizes = {each.digest: each.size for each in listed(data) if each.size}

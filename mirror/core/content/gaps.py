@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 
 
 class GapFile(Protocol):
-    """What a piece map needs from its file; see `mirror.stores.Ingest`."""
+    """The methods that a piece map needs from its file. See `mirror.stores.Ingest`."""
 
     async def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond what is written. Raises `OSError`."""
+        """Write bytes at a position after a gap. Raises `OSError`."""
         ...
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with the bytes that have arrived on a connection."""
+        """Write up to `wanted` bytes that have arrived on a connection at `position`, and return their number."""
         ...
 
 
@@ -35,7 +35,7 @@ class Gaps:
     wanted = False
     """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
     starved = False
-    """Whether the last wait for a piece was given up, and none has come since."""
+    """Whether the last wait for a piece failed, and no piece has arrived since."""
 
     def __init__(self, file: GapFile, size: int) -> None:
         self.file = file
@@ -70,11 +70,11 @@ class Gaps:
         return min(pieces.first, pieces.count - 1) * pieces.piece_bytes
 
     def has(self, position: int) -> int:
-        """The position of the first missing byte from `position` on, or the end of that piece."""
+        """Return the position of the first missing byte from `position` on, or the end of that piece."""
         return max(position, self._has(position // self.pieces.piece_bytes))
 
     def written(self, size: int) -> None:
-        """A stream has written the first `size` bytes."""
+        """Record that a stream has written the first `size` bytes."""
         pieces = self.pieces
         while not pieces.whole:
             piece, have = pieces.first, size - pieces.first * pieces.piece_bytes
@@ -90,7 +90,7 @@ class Gaps:
         self.ring()
 
     def want(self) -> None:
-        """Other nodes want the blob too, and no peer streams it to them."""
+        """Record that other nodes want the blob too, and that no peer streams it to them."""
         if not self.wanted:
             self.wanted = True
             self.on_wanted()
@@ -116,7 +116,7 @@ class Gaps:
             await asyncio.wait(tasks)
 
     def resume(self) -> None:
-        """Pieces may come again."""
+        """Accept pieces again after `stop`."""
         if self.in_order and self.pieces.first in self.pieces.coming:
             self.pieces.end(self.pieces.first)
         self.in_order = False

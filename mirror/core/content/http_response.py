@@ -1,7 +1,7 @@
-"""What reading an object over HTTP has in common, be the server a peer or a registry.
+"""Interprets the head of an HTTP response from a peer or a registry.
 
-Everything a server can get wrong becomes an `UnavailableError` here: no answer in time, a body that ends early or
-is encoded, a length or range that does not fit, a header that does not parse.
+Every mistake of a server becomes an `UnavailableError`: a timeout, a body that ends early or is encoded, a wrong length
+or range, or a header that cannot be parsed.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ REGISTRY_SILENCE_S: Final = 330.0
 (`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
 
 OPENED: Final = frozenset({200, 206, 416})
-"""The answers to a GET that say something of the object: its bytes, some of them, or that it ends before the range."""
+"""The statuses of a GET that describe the object: all its bytes, a range, or a range that is beyond its end."""
 
 
 class Headers(Mapping[str, str]):
-    """The headers of an answer, by their names in any case. Of several with one name the first counts."""
+    """The headers of a response. Names are case-insensitive, and indexing returns the first header with that name."""
 
     def __init__(self) -> None:
         self._values: dict[str, list[str]] = {}
 
     def add(self, name: str, value: str) -> None:
-        """One more header."""
+        """Add a header."""
         self._values.setdefault(name.lower(), []).append(value)
 
     def getall(self, name: str, default: Sequence[str] = ()) -> Sequence[str]:
-        """The values of all headers of a name."""
+        """Return the values of all headers with this name."""
         return self._values.get(name.lower(), default)
 
     def __getitem__(self, name: str) -> str:
@@ -63,7 +63,7 @@ class Headers(Mapping[str, str]):
 
 
 class Head(Protocol):
-    """The head of a server's answer, whichever client read it."""
+    """The status and headers of a response, from any HTTP client."""
 
     @property
     def status(self) -> int:
@@ -72,14 +72,15 @@ class Head(Protocol):
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers; their names in any case."""
+        """The headers, with case-insensitive names."""
         ...
 
 
 def read_head(request: Request, response: Head) -> tuple[Descriptor, range | None, int]:
-    """What the answer to a GET by digest (one of `OPENED`) gives; raises `UnavailableError` when it is of no use.
+    """Interpret the response to a GET by digest, whose status is in `OPENED`. Raises `UnavailableError` if it is
+    unusable.
 
-    The object, the positions of it that will be given, and how many bytes of the body to skip first.
+    Returns the descriptor, the positions that will be delivered, and the number of body bytes to skip first.
     """
     descriptor, positions, skip = _read_head(request, response)
     if request.size is not None and descriptor.size not in {None, request.size}:
@@ -109,20 +110,22 @@ def _read_head(request: Request, response: Head) -> tuple[Descriptor, range | No
     if length == 0 and not request.digest.matches(b""):
         raise UnavailableError("an answer without a body")
     refuse_encoded(response, length, request.size)
-    if length is None:  # it comes in chunks, say: then the object has the size that its manifest gives
+    if length is None:  # a chunked body has no length, so use the size from the manifest
         length = request.size
     descriptor = Descriptor(media_type, request.digest, length)
     if request.range is None:
         return descriptor, None if length is None else range(length), 0
     if length is None:
         raise UnavailableError("a range was asked for, and an answer of unknown length came")
-    # The server ignored the range (RFC 9110 section 14.2 allows it): skip what was not asked for.
+    # The server ignored the range, which RFC 9110 section 14.2 allows. Skip the bytes that were not requested.
     positions = request.range.resolve(length)
     return descriptor, positions, positions.start if positions else 0
 
 
 def read_descriptor(request: Request, response: Head) -> Descriptor | None:
-    """What a 200 to a HEAD says; None when it leaves out what a client has to know, or that is of no use."""
+    """Return the descriptor in a 200 response to a HEAD, or None if a header that clients need is missing or
+    invalid.
+    """
     try:
         digest = request.reference
         if not isinstance(digest, Digest):
@@ -132,23 +135,23 @@ def read_descriptor(request: Request, response: Head) -> Descriptor | None:
         return None
     if request.kind is Kind.MANIFEST and not is_manifest_type(descriptor.media_type):
         return None
-    # Some servers say 0 to each HEAD, since no body comes.
+    # Some servers report a length of 0 for every HEAD, because no body follows.
     return descriptor if descriptor.size or digest.matches(b"") else None
 
 
 def read_media_type(request: Request, response: Head) -> str:
-    """The media type of a manifest, as the server has it; blobs are bytes, whatever that calls them."""
+    """Return the media type that the server reports for a manifest. A blob is always `OCTET_STREAM`."""
     media_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
     return OCTET_STREAM if request.kind is Kind.BLOB or not _MEDIA_TYPE.fullmatch(media_type) else media_type
 
 
 def is_page(response: Head) -> bool:
-    """Whether an answer is for people: a login, an error of a proxy."""
+    """Whether a response is a web page, such as a login form or a proxy's error page."""
     return response.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "text/html"
 
 
 def read_length(response: Head) -> int | None:
-    """The Content-Length, if there is a usable one."""
+    """Return the Content-Length, or None if it is missing. Raises `UnavailableError` if it is invalid."""
     text = response.headers.get("Content-Length")
     if text is None:
         return None
@@ -158,10 +161,10 @@ def read_length(response: Head) -> int | None:
 
 
 def refuse_encoded(response: Head, length: int | None = None, size: int | None = None) -> None:
-    """Refuse a body that may be encoded, and is too large to be verified before its first byte goes out.
+    """Refuse a body that may be encoded and is too large to be verified before its first byte is sent.
 
-    Some servers call a layer encoded that they give as it is, because it is compressed. So the digest decides, or
-    whether the `length` of the body is the `size` of the object by its manifest.
+    Some servers report an encoding for a compressed layer, although they send it unchanged. A body is therefore
+    accepted if its digest can be checked first, or if its `length` equals the `size` in the manifest.
     """
     encoding = read_encoding(response)
     if encoding and (length is None or length != size) and (length or size or inf) > VERIFY_FIRST_BYTES_MAX:
@@ -169,18 +172,20 @@ def refuse_encoded(response: Head, length: int | None = None, size: int | None =
 
 
 def read_encoding(response: Head) -> str:
-    """How a body is encoded, in lower case; "" when it is not."""
+    """Return the Content-Encoding in lower case, or "" if the body is not encoded."""
     encoding = response.headers.get("Content-Encoding", "").strip().lower()
     return "" if encoding == "identity" else encoding
 
 
 def decode(data: bytes, encoding: str, bytes_max: int) -> bytes:
-    """A body as it was before it was encoded so (`read_encoding`). Raises ValueError, also when it is too large."""
+    """Decode a body with an encoding from `read_encoding`. Raises ValueError, also if the result exceeds
+    `bytes_max`.
+    """
     if not encoding:
         return data
     if encoding not in {"gzip", "x-gzip", "deflate"}:
         raise ValueError(f"a body that is encoded as {encoding[:32]!r}")
-    decoder = zlib.decompressobj(wbits=zlib.MAX_WBITS | 32)  # either format, as its own head says
+    decoder = zlib.decompressobj(wbits=zlib.MAX_WBITS | 32)  # detects the zlib or gzip format from the header
     try:
         decoded = decoder.decompress(data, bytes_max)
     except zlib.error as error:
@@ -191,8 +196,8 @@ def decode(data: bytes, encoding: str, bytes_max: int) -> bytes:
 
 
 def reason(error: BaseException) -> str:
-    """An error in one line and in words.
+    """Describe an error in one line, without secrets.
 
-    Its URLs let nobody in: links to storage are signed in their queries. Bytes that are no text are escaped.
+    Credentials are removed, and so are the queries of URLs, which may hold signatures. Invalid text is escaped.
     """
     return _QUERY.sub("?...", without_credentials(in_words(error))).encode(errors="backslashreplace").decode()

@@ -1,4 +1,4 @@
-"""The walks from an index to its images and their layers: for this machine's platform, or for all platforms."""
+"""Walks from an index to its images and their layers, for this machine's platform or for all platforms."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 CHILDREN_MAX: Final = 64
 NESTING_MAX: Final = 8
-"""How many indexes may be inside each other."""
+"""The maximum depth of nested indexes."""
 _ANY: Final = Repository.parse("localhost", "any")
-"""A store finds a digest whatever repository it is asked for in."""
+"""A placeholder. A store finds a digest regardless of the repository in the request."""
 
 
 class Step(NamedTuple):
-    """An index or a manifest on the walk, and what it lists."""
+    """An index or a manifest that a walk has visited, and the objects that it lists."""
 
     digest: Digest
     data: bytes
@@ -48,10 +48,10 @@ _Manifest = TypeVar("_Manifest", bound=_Parsed)
 def walk_all_images(
     read: Callable[[Digest], _Manifest | None], root: Digest
 ) -> Iterator[tuple[Described, _Manifest | None]]:
-    """Each entry of an index with its manifest, and nested indexes replaced by their entries.
+    """Yield each entry of an index with its manifest. Nested indexes are replaced by their entries.
 
     `read` is called once for each manifest or index, and returns None if it is missing. A `root` that lists no
-    manifests is the only entry itself, with an empty descriptor.
+    manifests is itself the only entry, with an empty descriptor.
     """
     entries, indexes = [Described("manifest", root, None, {})], set()
     manifests: dict[Digest, _Manifest | None] = {}
@@ -66,7 +66,7 @@ def walk_all_images(
 
 
 async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest) -> list[Step]:
-    """The indexes from `root` on, and last the manifest that this machine runs. Empty if it runs none of them.
+    """Return the indexes from `root` on, followed by the manifest for this machine, or [] if there is no such manifest.
 
     Raises what `read` raises, and ValueError for an invalid manifest.
     """
@@ -83,15 +83,16 @@ async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest
 
 
 async def read_manifest(source: Source, repository: Repository, digest: Digest) -> bytes:
-    """A manifest's bytes. Raises `SourceError`."""
+    """Read a manifest from a source. Raises `SourceError`."""
     content = await source.open(Request(repository, Kind.MANIFEST, digest))
     return await read_all(content.body, MANIFEST_BYTES_MAX)
 
 
 async def image_objects(store: Source, digest: Digest) -> dict[Digest, int] | None:
-    """The sizes of an image's blobs by digest, 0 where unknown; None if the store does not have its manifest.
+    """Return the sizes of an image's blobs by digest (0 if unknown), or None if the store lacks its manifest.
 
-    An index counts as its image for this machine. If the store lacks that one, it counts as those that the store has.
+    For an index, this uses the image for this machine. If the store lacks that one, it uses all images that the store
+    has.
     """
     read = partial(read_manifest, store, _ANY)
 

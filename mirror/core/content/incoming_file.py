@@ -48,13 +48,13 @@ class IncomingFile:
         self._ended = False
 
     def write(self, chunks: Sequence[bytes]) -> None:
-        """Add bytes. Raises `NoRoomError`."""
+        """Append bytes. Raises `NoRoomError`."""
         with self._adding() as file:
             for chunk in chunks:
                 self._add(file, chunk)
 
     def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Add what has come on a connection; see `mirror.stores.Ingest`."""
+        """Append the bytes that have arrived on a connection. See `mirror.stores.Ingest`."""
         with self._adding() as file:
             if self._hash is not None:
                 return receive(connection, wanted, lambda part: self._add(file, part))
@@ -69,13 +69,13 @@ class IncomingFile:
         self.written = position
 
     def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes behind a gap. They count as `written` only after `extend`. Raises `NoRoomError`."""
-        with self._apart(position, len(chunk)) as file:
+        """Write bytes after a gap. They count as `written` only after `extend`. Raises `NoRoomError`."""
+        with self._unlocked_descriptor(position, len(chunk)) as file:
             write_all(file, chunk, position)
 
     def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same from a connection. Several threads may do this at once, at different positions."""
-        with self._apart(position, wanted) as file:
+        """Write bytes from a connection after a gap. Several threads may do this at once, at different positions."""
+        with self._unlocked_descriptor(position, wanted) as file:
             return splice(connection, wanted, file, position)
 
     def extend(self, stop: int) -> None:
@@ -86,13 +86,13 @@ class IncomingFile:
             self.written = stop
 
     def reader(self) -> int:
-        """A descriptor on what was written, the caller's to close; after the first write."""
+        """Return a new descriptor for reading, which the caller closes. Call this only after the first write."""
         assert self._file is not None, "nothing was written yet"
         return os.dup(self._file.fileno())
 
     @contextmanager
     def held(self) -> Iterator[int | None]:
-        """The file's descriptor while nobody writes; None when it has ended, or not begun."""
+        """Block all appends and yield the file's descriptor, or None if the file is closed or not yet created."""
         with self._lock:
             yield None if self._ended or self._file is None else self._file.fileno()
 
@@ -120,8 +120,8 @@ class IncomingFile:
         self.written = stop
 
     @contextmanager
-    def _apart(self, position: int, length: int) -> Iterator[int]:
-        """A separate descriptor, so that the write holds no lock and survives `finish`."""
+    def _unlocked_descriptor(self, position: int, length: int) -> Iterator[int]:
+        """Yield a separate descriptor, so that the write holds no lock and survives `finish`."""
         with self._lock:
             if self._ended:
                 raise NoRoomError("it was given up")
@@ -132,7 +132,7 @@ class IncomingFile:
             yield file
         finally:
             os.close(file)
-            with self._lock:  # a piece whose answer was late may cover bytes that were hashed meanwhile
+            with self._lock:  # a piece that arrived late may overwrite bytes that were already hashed
                 self._overwritten |= position < self.written
 
     @contextmanager

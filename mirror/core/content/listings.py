@@ -1,8 +1,8 @@
 """Content discovery: the tags of a repository, and the manifests that refer to one of its manifests.
 
-Only the registry knows all of them, so it is asked each time, as the client asked, with the client's own credentials,
-and what it says is passed on. Nothing is remembered. The way to the next page is changed, so that it leads through
-the mirror again. When the registry does not answer, `mirror.pull.offline_listings` does.
+Only the registry has the complete lists. The agent therefore forwards each request with the client's credentials, and
+caches nothing. It rewrites the link to the next page, so that the client requests that from the mirror too. If the
+registry is down, `mirror.pull.offline_listings` responds instead.
 
 Source: OCI distribution-spec 1.1, "Content Discovery" ("Listing Tags", "Listing Referrers").
 """
@@ -26,10 +26,12 @@ if TYPE_CHECKING:
     from mirror.core.content.http_response import Headers
 
 LISTING_BYTES_MAX: Final = 32 * 1024 * 1024
-"""One page. Some registries give all tags on one, however many are asked for: this is enough for half a million."""
+"""The maximum size of a page. Some registries ignore the requested page size. This is enough for half a million
+tags.
+"""
 
 TAGS_MAX: Final = 10_000
-"""Tags on a page that the agent makes itself, whatever the client asks for: 1.3 MB at most."""
+"""The maximum number of tags on a page that the agent builds itself, which then has at most 1.3 MB."""
 
 _VALUE = r'"((?:[^"\\]|\\.)*)"|([^\s;,"]+)'
 _LINK = re.compile(rf'<([^<>]*)>((?:\s*;\s*[^\s;=,"]+(?:\s*=\s*(?:{_VALUE}))?)*)')
@@ -38,10 +40,10 @@ _PARAMETER = re.compile(rf';\s*([^\s;=,"]+)\s*=\s*(?:{_VALUE})')
 
 @dataclass(frozen=True, slots=True)
 class ListingRequest:
-    """Which list a client wants. `query` is the client's own (`n`, `last`, `artifactType`), less the registry's name.
+    """A request for a list. `query` is the client's query (`n`, `last`, `artifactType`) without the registry's name.
 
-    `subject` is the digest that is referred to; None asks for the tags. `authorization` is kept out of every
-    representation, as in `mirror.core.content.source.Request`.
+    `subject` is the digest whose referrers are requested, or None for the tags. `authorization` is left out of `repr`,
+    as in `mirror.core.content.source.Request`.
     """
 
     repository: Repository
@@ -59,9 +61,10 @@ class ListingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """One page of a list; `filters` are those that were applied, `next_query` leads on, `warning` is for people.
+    """One page of a list.
 
-    `warnings` are the registry's own, as they stand in its headers.
+    `filters` are the filters that were applied, and `next_query` requests the next page. `warning` is the agent's
+    message for the user. `warnings` are the registry's Warning headers, unchanged.
     """
 
     media_type: str
@@ -73,7 +76,7 @@ class Listing:
 
     @classmethod
     def read(cls, headers: Headers, body: bytes) -> Listing:
-        """Read an answer. What does not parse is as good as left out."""
+        """Build a page from a registry's response. Headers that cannot be parsed are ignored."""
         return cls(
             headers.get("Content-Type", "application/json"),
             body.removeprefix(BOM_UTF8),
@@ -84,7 +87,7 @@ class Listing:
 
     @classmethod
     def of_tags(cls, name: str, tags: Iterable[str], query: Iterable[tuple[str, str]], warning: str = "") -> Listing:
-        """The page of a repository's tags that a query asks for with `n` and `last`."""
+        """Build the page of a repository's tags that a query selects with `n` and `last`."""
         asked = dict(query)
         number = asked.get("n", "")
         wanted = min(int(number), TAGS_MAX) if re.fullmatch("[0-9]{1,18}", number) else TAGS_MAX
@@ -94,7 +97,9 @@ class Listing:
         return cls("application/json", orjson.dumps({"name": name, "tags": page}), next_query=more, warning=warning)
 
     def headers(self, path: str, query: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """The headers to pass on to a client that asked at `path`, and named the registry in `query` if at all."""
+        """Return the response headers for a client that requested `path`. `query` names the registry if the
+        client did.
+        """
         headers = {"Content-Type": self.media_type}
         if self.filters:
             headers["OCI-Filters-Applied"] = self.filters
@@ -108,17 +113,17 @@ class Listing:
 
 
 def _next_query(links: Iterable[str]) -> tuple[tuple[str, str], ...]:
-    """The query of the next page's address, if one of the headers has it (RFC 8288, section 3)."""
+    """Return the query of the link to the next page, if a Link header has one (RFC 8288, section 3)."""
     for target, parameters, *_ in (match for link in links for match in _LINK.findall(link)):
         for name, quoted, plain in _PARAMETER.findall(parameters):
             if name.lower() == "rel" and "next" in (quoted or plain).lower().split():
-                with suppress(ValueError):  # no URL
+                with suppress(ValueError):  # not a URL
                     return tuple(parse_qsl(urlsplit(target).query))
     return ()
 
 
 class Lists(Protocol):
-    """Who can list."""
+    """A source of tag and referrer lists."""
 
     async def list(self, request: ListingRequest) -> Listing:
         """Get one page of a list. Raises `SourceError`."""

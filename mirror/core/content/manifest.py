@@ -1,7 +1,6 @@
-"""What a manifest lists: the config, layers and blobs of an image, or the manifests of an index.
+"""Parses what a manifest lists: the config, layers and blobs of an image, or the manifests of an index.
 
-It is read from the manifest's own bytes; whether these are right is for whoever has them. What does not make sense is
-left out.
+The caller is responsible for verifying the manifest's bytes. Invalid entries are skipped.
 
 Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md (`urls`).
 """
@@ -17,9 +16,9 @@ from mirror.core.oci import Digest, InvalidReferenceError, Kind, check_json_size
 
 
 class Listed(NamedTuple):
-    """An object that a manifest lists; `size` in bytes, None where the manifest tells none that can be.
+    """An object that a manifest lists. `size` is in bytes, or None if the manifest states no valid size.
 
-    One that is `elsewhere` need not be beside the manifest in its repository.
+    If `elsewhere` is true, the object has URLs of its own and may be missing from the manifest's repository.
     """
 
     kind: Kind
@@ -29,7 +28,7 @@ class Listed(NamedTuple):
 
 
 class Described(NamedTuple):
-    """Such an object with all that its descriptor says; `role` is config, layer, blob or manifest."""
+    """An object that a manifest lists, with its whole descriptor. `role` is config, layer, blob or manifest."""
 
     role: str
     digest: Digest
@@ -38,12 +37,12 @@ class Described(NamedTuple):
 
     @property
     def kind(self) -> Kind:
-        """What it is asked for as."""
+        """Whether the object is requested as a manifest or as a blob."""
         return Kind.MANIFEST if self.role == "manifest" else Kind.BLOB
 
 
 def listed(manifest: bytes) -> list[Listed]:
-    """The objects that a manifest lists, in its order."""
+    """Return the objects that a manifest lists, in its order, or [] if it is invalid."""
     try:
         described = descriptors(manifest)
     except ValueError:
@@ -54,7 +53,10 @@ def listed(manifest: bytes) -> list[Listed]:
 
 
 def descriptors(manifest: bytes) -> list[Described]:
-    """The same, with what their descriptors say. Raises ValueError unless it is a JSON object within the limit."""
+    """Return the objects that a manifest lists, with their descriptors.
+
+    Raises ValueError unless the manifest is a JSON object within the size limit.
+    """
     document = orjson.loads(check_json_size(manifest))
     if not isinstance(document, dict):
         raise ValueError("it is no JSON object")

@@ -12,13 +12,18 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PIECES: Final = 256
-"""A large blob has between half this many pieces and this many. Fewer spread later, and more cost more CPU."""
+"""A large blob has between half this many pieces and this many. Fewer pieces spread more slowly, and more cost more
+CPU.
+"""
 PIECE_BYTES_MIN: Final = 2 * 1024 * 1024
-"""Twice this for blobs above 256 MiB. A request and its response cost as much CPU as half a megabyte of content."""
+"""The minimum size of a piece, doubled for blobs above 256 MiB. A request costs as much CPU as half a megabyte of
+content.
+"""
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
 WINDOW_PIECES: Final = 64
-"""How far beyond its first missing piece a node asks. This bounds what waits in the spool for the runtime. Below a
-tenth of the blob, a rollout takes longer."""
+"""How far beyond its first missing piece a node requests pieces. This bounds what waits in the spool for the runtime.
+Below a tenth of the blob, a rollout takes longer.
+"""
 
 
 def piece_bytes(size: int) -> int:
@@ -88,7 +93,7 @@ class Pieces:
 
     @property
     def whole(self) -> bool:
-        """Whether all are here."""
+        """Whether all pieces are here."""
         return self.first == self.count
 
     def size_of(self, piece: int) -> int:
@@ -96,7 +101,7 @@ class Pieces:
         return min(self.piece_bytes, self.size - piece * self.piece_bytes)
 
     def positions(self, piece: int, offset: int) -> range:
-        """Where a piece lies in the blob, without its first `offset` bytes."""
+        """Return a piece's positions in the blob, without its first `offset` bytes."""
         return range(piece * self.piece_bytes + offset, min((piece + 1) * self.piece_bytes, self.size))
 
     def stalled_s(self, now: float) -> float:
@@ -106,7 +111,7 @@ class Pieces:
         return now - self._stalled[1]
 
     def wanted(self, window: int = WINDOW_PIECES, *, urgent: bool = False) -> Wanted:
-        """What to ask for, of the next `window` pieces."""
+        """Return which of the next `window` pieces to request."""
         coming = sum(1 << piece for piece in self.coming)
         lacked = (self._all & ~self.here & ~coming) >> self.first & ((1 << window) - 1)
         begun = {piece: self._begun[piece] for piece in self._begun if piece >= self.first}
@@ -117,12 +122,14 @@ class Pieces:
         return not self.here >> piece & 1 and piece not in self.coming
 
     def begin(self, piece: int, arrival: Arrival) -> None:
-        """A piece starts to arrive."""
+        """Record that a piece has started to arrive."""
         assert self.lacks(piece)
         self.coming[piece] = arrival
 
     def end(self, piece: int) -> bool:
-        """A piece stops arriving. Returns whether it is complete; if not, its rest is wanted again."""
+        """Record that a piece has stopped arriving. Returns whether it is complete. If not, its rest is wanted
+        again.
+        """
         arrival = self.coming.pop(piece)
         if arrival.have >= arrival.size:
             self.add(piece)
@@ -132,14 +139,16 @@ class Pieces:
         return False
 
     def add(self, piece: int) -> None:
-        """A piece is here, wherever it came from."""
+        """Record that a piece is complete."""
         self.here |= 1 << piece
         self._begun.pop(piece, None)
         missing = ~self.here >> self.first
         self.first += (missing & -missing).bit_length() - 1
 
     def skip(self, position: int) -> None:
-        """The bytes before `position` were relayed without a copy, so this node neither wants nor serves them."""
+        """Skip the bytes before `position`. They were relayed without a copy, so this node neither wants nor serves
+        them.
+        """
         piece, have = (self.count, 0) if position >= self.size else divmod(position, self.piece_bytes)
         self._skipped |= (1 << piece + bool(have)) - 1
         self.here |= (1 << piece) - 1
@@ -147,7 +156,8 @@ class Pieces:
         self._begun = {piece: have} if have else {}
 
     def choose(self, wanted: Wanted, can_pass_on: int) -> tuple[int, int] | None:
-        """The upload count and number of the piece to send: the urgent one, or else the first of the rarest.
+        """Choose the piece to send: the urgent one, or else the first of the rarest. Returns its upload count and
+        number.
 
         `can_pass_on` has the arriving pieces that may be sent too.
         """

@@ -26,13 +26,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
 BATCH_BYTES: Final = 4 * 1024 * 1024
-"""The most that one call moves. At full speed, readers wait for this much."""
+"""The maximum number of bytes that one call moves. At full speed, readers wait for this much."""
 BATCH_S: Final = 0.02
-"""The longest that one call takes, unless the disk is slow."""
+"""The maximum duration of one call, unless the disk is slow."""
 GATHER_BYTES: Final = 1024 * 1024
 GATHER_S: Final = 0.2
-"""A thread starts when so many bytes have arrived, or any after about this time. Each node delays a byte by that much,
-except at the start and end of a blob (`worth_waking`). At 50 Mbit/s, 0.03 s would cost three times the CPU."""
+"""A thread starts when `GATHER_BYTES` have arrived, or after about this time if there are any bytes. Each node delays a
+byte by that much, except at the start and end of a blob (`worth_waking`). At 50 Mbit/s, 0.03 s would cost three times
+the CPU.
+"""
 GATHER_BYTES_MIN: Final = 64 * 1024
 PAUSE_S: Final = 0.001
 PAUSE_BYTES_MIN: Final = 128 * 1024
@@ -55,8 +57,8 @@ class NoRoomError(OSError):
 def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview], None]) -> int:
     """Pass up to `wanted` bytes to `write`, in parts. Returns their number, and 0 at the end of the stream.
 
-    `write` is done with a part when it returns. Raises `BlockingIOError` when nothing came, another `OSError` when the
-    connection failed before anything came, and what `write` raises.
+    `write` must not keep a part after it returns. Raises `BlockingIOError` if no bytes have arrived, another `OSError`
+    if the connection failed before any arrived, and what `write` raises.
     """
     try:
         buffer = _local.buffer
@@ -73,9 +75,9 @@ def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview]
 
 
 def splice(connection: socket.socket, wanted: int, file: int, position: int) -> int:
-    """As `receive`, but into a file descriptor from `position` on.
+    """Move up to `wanted` bytes into a file descriptor from `position` on. Returns and raises as `receive` does.
 
-    Raises `NoRoomError` when the file does not take it. Without a descriptor for a pipe the bytes are read and written.
+    Raises `NoRoomError` if the write fails. If no pipe can be created, the bytes are copied instead of spliced.
     """
     try:
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
@@ -88,7 +90,7 @@ def splice(connection: socket.socket, wanted: int, file: int, position: int) -> 
 
         return receive(connection, wanted, write)
     try:
-        with contextlib.suppress(PermissionError):  # the user's limit is reached: a small pipe serves as well
+        with contextlib.suppress(PermissionError):  # the user's limit is reached, but a small pipe works too
             fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
         def take(left: int) -> int:
@@ -109,9 +111,9 @@ def splice(connection: socket.socket, wanted: int, file: int, position: int) -> 
 
 
 async def readable(connection: socket.socket, wanted: int, silence_s: float, gather_s: float = GATHER_S) -> None:
-    """Wait until `wanted` bytes (or many) have come on a connection, or what comes within `gather_s`.
+    """Wait until `wanted` bytes have arrived on a connection. After about `gather_s`, one byte is enough.
 
-    Raises `TimeoutError` when nothing comes for `silence_s`.
+    Raises `TimeoutError` if nothing arrives for `silence_s`.
     """
     loop = asyncio.get_running_loop()
     come = asyncio.Event()
@@ -128,7 +130,10 @@ async def readable(connection: socket.socket, wanted: int, silence_s: float, gat
 
 @contextlib.contextmanager
 def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S) -> Iterator[None]:
-    """Within the block, `wake` (a `wake_for`) waits for `size` bytes, and after about `gather_s` for one."""
+    """Within the block, set a connection's low-water mark to `size`, and after about `gather_s` to one byte.
+
+    `wake` sets the mark, as `wake_for` does.
+    """
     wake(size)
     later = asyncio.get_running_loop().call_later(to_tick(gather_s), wake, 1)  # one wake-up for all connections
     try:
@@ -139,12 +144,14 @@ def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S
 
 
 def worth_waking(came: int, left: int) -> int:
-    """How many bytes to wait for: fewer at both ends of a blob, so that a follower starts and ends soon after."""
+    """Return how many bytes to wait for. They are fewer at both ends of a blob, so that followers start and end
+    sooner.
+    """
     return min(left, GATHER_BYTES, max(GATHER_BYTES_MIN, min(came, left) // 2))
 
 
 def wake_for(connection: socket.socket, size: int) -> None:
-    """The connection is readable from `size` bytes on, or at its end (SO_RCVLOWAT, socket(7))."""
+    """Make the connection readable only when it has `size` bytes or has ended (SO_RCVLOWAT, socket(7))."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
 
 
@@ -173,7 +180,7 @@ async def finished(work: Coroutine[None, None, T]) -> T:
 
 
 def write_all(file: int, part: bytes | memoryview, position: int) -> None:
-    """Write all of it into a file (a descriptor) from `position` on. Raises `NoRoomError`."""
+    """Write all of `part` to a file descriptor from `position` on. Raises `NoRoomError`."""
     rest = memoryview(part)
     try:
         while rest:

@@ -1,10 +1,10 @@
-"""One interface for content: the local store, the peers and the upstream registry answer the same two questions.
+"""One interface for content. The local store, the peers and the registry all implement two methods:
 
-- `resolve`: which object does a reference name? (a HEAD, answered by a `Descriptor`)
-- `open`: what are its bytes, or a range of them? (a GET, answered by a `Content`)
+- `resolve` returns the `Descriptor` of the object that a reference names, as a HEAD does.
+- `open` returns the `Content` with the object's bytes or a range of them, as a GET does.
 
-Policy is a source made of other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. Only `mirror.pull.oci_api`
-knows the server side of HTTP.
+Policies are sources that combine other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. Only
+`mirror.pull.oci_api` knows the server side of HTTP.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen one takes four times as long to create
 class Request:
-    """What a client wants: an object of a repository by tag or digest, whole or in part.
+    """A client's request for an object of a repository, by tag or digest, whole or in part.
 
     | field | meaning |
     |---|---|
-    | `authorization` | the client's header; it goes only to the repository's registry, and into no log |
+    | `authorization` | the client's header, which is sent only to the repository's registry and is never logged |
     | `left_out`, `slow` | the peers that broke off during this response, and those of them that were only slow |
-    | `missed` | the peers that were asked in vain; all copies of a request share the set |
+    | `missed` | the peers that were tried without success; all copies of a request share the set |
     | `all_or_nothing` | the client takes a whole image from the server that sends its manifest (podman) |
-    | `size` | the object's size by its manifest, if known |
+    | `size` | the object's size according to its manifest, if known |
     | `hashes` | the caller hashes the bytes, so the source need not verify a small blob first |
-    | `past_mirrors` | ask the registry itself, and none of its mirrors |
-    | `protection` | the registries that the asking peer protects (`mirror.p2p.cluster.protection`) |
-    | `gaps` | the piece map of the caller's file: the caller accepts pieces in any order |
+    | `past_mirrors` | use the registry itself, and none of its mirrors |
+    | `protection` | the registries that the requesting peer protects (`mirror.p2p.cluster.protection`) |
+    | `gaps` | the piece map of the caller's file, if the caller accepts pieces in any order |
     | `confirmed_public` | the registry serves it anonymously, so a job agent may fetch it with its own login |
     | `slot_at` | a holder at which this node already has an upload slot for the object |
     | `in_ranges` | the client downloads blobs in parallel ranges, so it would do that at the registry too |
@@ -70,51 +70,51 @@ class Request:
 
     @property
     def digest(self) -> Digest:
-        """The digest asked for; only for requests by digest."""
+        """The requested digest. The request must not be by tag."""
         assert isinstance(self.reference, Digest), "a request by tag has no digest before it is resolved"
         return self.reference
 
     @property
     def trail(self) -> RequestTrace:
-        """The trace, by its name in the first release."""
+        """An alias of `trace`, which had this name in the first release."""
         return self.trace
 
     def by_digest(self, digest: Digest) -> Request:
-        """The same request for the digest that its tag resolved to."""
+        """Return a copy of the request for the digest that its tag resolved to."""
         return replace(self, reference=digest)
 
     def in_part(self, part: ByteRange | None) -> Request:
-        """The same request for another part of the object."""
+        """Return a copy of the request for another range of the object."""
         return replace(self, range=part)
 
     def behind_pieces(self) -> Request:
-        """The same request for the rest of a blob, without the pieces that have arrived since it was made."""
+        """Return a request for the rest of the blob, without the pieces that have arrived since this one was made."""
         if self.gaps is None or self.gaps.come <= (self.range.first if self.range else 0):
             return self
         return self.in_part(ByteRange.starting_at(self.gaps.come))
 
     def without(self, members: Iterable[str], slow: Iterable[str] = ()) -> Request:
-        """The same request, which avoids these members. Those in `slow` were only slow."""
+        """Return a copy of the request that avoids these members. Those in `slow` were only slow."""
         return replace(self, left_out=self.left_out.union(members), slow=self.slow.union(slow))
 
 
 class Body(Protocol):
-    """The bytes of a content, to be read once; `aclose` ends it early and releases what it holds."""
+    """The bytes of a content, which can be read once. `aclose` ends the body early and releases its resources."""
 
     def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes in order, in pieces; see `mirror.core.content.chunks` for what the consumer owes.
+        """Yield the bytes in order. `mirror.core.content.chunks` describes what the consumer has to do with each piece.
 
-        Raises `UnavailableError` when they end too early.
+        Raises `UnavailableError` if the bytes end early.
         """
         ...
 
     async def aclose(self) -> None:
-        """Release descriptors and connections; may be called at any time, more than once."""
+        """Release descriptors and connections. This may be called at any time, and more than once."""
         ...
 
 
 class Stream(Protocol):
-    """A body that comes on one connection from a peer."""
+    """A body that arrives on one connection from a peer."""
 
     @property
     def came(self) -> int:
@@ -126,7 +126,7 @@ class Stream(Protocol):
         ...
 
     def leave_if_slow(self) -> None:
-        """Another source could continue, so from now on end with `TooSlowError` if the peer's rate is too low."""
+        """From now on, end with `TooSlowError` if the peer is too slow. Call this if another source could continue."""
         ...
 
 
@@ -177,10 +177,10 @@ class Content:
 
 
 class Source(Protocol):
-    """Where content comes from."""
+    """A source of manifests and blobs."""
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Say which object is meant. Raises `SourceError`."""
+        """Return the descriptor of the requested object. Raises `SourceError`."""
         ...
 
     async def open(self, request: Request) -> Content:
@@ -195,7 +195,7 @@ class Source(Protocol):
 
 @dataclass(slots=True)
 class FileBody:
-    """A part of a file. Owns the descriptor: an object deleted meanwhile is still read to its end."""
+    """A range of a file. The body owns the descriptor, so it can read an object to its end even if that is deleted."""
 
     descriptor: int
     positions: range
@@ -204,7 +204,7 @@ class FileBody:
     closed: bool = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The whole part as one piece."""
+        """Yield the whole range as one piece."""
         piece = FilePiece(self.descriptor, self.positions.start, len(self.positions))
         if piece.length:
             yield piece
@@ -225,26 +225,26 @@ class FileBody:
 
 @dataclass(slots=True)
 class MemoryBody:
-    """Bytes already in memory: small objects that were verified before their first byte goes out."""
+    """Bytes in memory, for small objects that are verified before their first byte is sent."""
 
     data: bytes
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """All bytes at once."""
+        """Yield all bytes at once."""
         yield self.data
 
     async def aclose(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because there is nothing to release."""
 
 
 def part_in_memory(data: bytes, request: Request) -> tuple[range, MemoryBody]:
-    """The positions and the bytes that a request wants of an object in memory."""
+    """Return the positions and the body of the requested range of an object in memory."""
     positions = request.range.resolve(len(data)) if request.range else range(len(data))
     return positions, MemoryBody(data[positions.start : positions.stop])
 
 
 class ObservedBody:
-    """The bytes of another body, unchanged, and how many of them the consumer took."""
+    """Wraps a body and counts the bytes that the consumer takes. Subclasses override `took` and `broke_off`."""
 
     def __init__(self, body: Body) -> None:
         self._body = body
@@ -253,11 +253,11 @@ class ObservedBody:
 
     @property
     def taken(self) -> int:
-        """How many bytes the consumer has, also while it takes a piece."""
+        """The number of bytes that the consumer has taken, including those of the current piece."""
         return self._before + (0 if isinstance(self._piece, bytes) else self._piece.sent)
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes, unchanged."""
+        """Yield the bytes of the wrapped body unchanged."""
         try:
             async with aclosing(self._body.pieces()) as pieces:
                 async for piece in pieces:
@@ -271,10 +271,10 @@ class ObservedBody:
             raise
 
     def took(self, size: int) -> None:
-        """The consumer took so many more bytes."""
+        """Called when the consumer has taken `size` more bytes."""
 
     def broke_off(self, error: UnavailableError) -> None:
-        """The source ended too early; may raise another error in place of this one."""
+        """Called when the source ends early. An override may raise another error instead."""
 
     async def aclose(self) -> None:
         """Release the source."""
@@ -282,17 +282,17 @@ class ObservedBody:
 
 
 class FirstOf:
-    """The first of several sources that has the object.
+    """Tries several sources in order, and uses the first that has the object.
 
-    A source that lacks it or fails is passed over. When none is left the reason is the strongest one met: a
-    source that did not answer may have had the object (503), and only when all answered it is not found (404).
+    A source that lacks the object or fails is skipped. If any source failed, it may have had the object, so its
+    `UnavailableError` is raised (503). `NotFoundError` (404) is raised only if all sources lack the object.
     """
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._sources = tuple(sources)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Resolve at the first source that can."""
+        """Resolve the reference at the first source that has it."""
         failure: UnavailableError | None = None
         for source in self._sources:
             try:
@@ -304,7 +304,7 @@ class FirstOf:
         raise failure or NotFoundError(f"no source has {request.reference}")
 
     async def open(self, request: Request) -> Content:
-        """Open at the first source that can."""
+        """Open the object at the first source that has it."""
         failure: UnavailableError | None = None
         for source in self._sources:
             try:
@@ -317,7 +317,7 @@ class FirstOf:
 
 
 async def read_all(body: Body, bytes_max: int) -> bytes:
-    """Read a small body whole, and close it; more than `bytes_max` is an `UnavailableError`."""
+    """Read a small body whole, and close it. Raises `UnavailableError` if it exceeds `bytes_max`."""
     if isinstance(body, MemoryBody) and len(body.data) <= bytes_max:
         return body.data
     parts: list[bytes] = []
@@ -335,7 +335,7 @@ async def read_all(body: Body, bytes_max: int) -> bytes:
 
 
 async def read_chunks(body: Body) -> AsyncGenerator[bytes, None]:
-    """The pieces of a body as chunks of bytes; closing the body is left to the caller. Raises as `Body.pieces` does."""
+    """Yield a body as chunks of bytes. The caller closes the body. Raises as `Body.pieces` does."""
     async with aclosing(body.pieces()) as pieces:
         async for piece in pieces:
             async with aclosing(read_piece(piece)) as chunks:

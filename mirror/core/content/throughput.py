@@ -10,7 +10,7 @@ import termios
 from typing import Final
 
 FLOOR_BYTES_S: Final = 256_000
-"""A registry that sends less is reported as slow."""
+"""A registry that sends fewer bytes per second is reported as slow."""
 _BYTES_RECEIVED_AT: Final = 128
 """The offset of `tcpi_bytes_received` in TCP_INFO (Linux 4.1)."""
 

@@ -1,11 +1,12 @@
-"""What happened to a request. Metrics, the log line of each pull and the page of recent pulls are all made from this.
+"""Records what happened to a request. Metrics, the log line of each pull and the page of recent pulls are built from
+this.
 
-Each request carries a *trace*. Code that leaves a source, asks a second one or resumes adds a *step* to it. A
-`ResponseRecord` is what the client got: the status, the content, how much of it and how fast. The HTTP edge reports
+Each request carries a *trace*. Code that leaves a source, tries a second one or resumes adds a *step* to it. A
+`ResponseRecord` describes the response: its status, its content, how much was sent and how fast. The HTTP layer reports
 both to an `Observer`.
 
 A trace's id follows the pull from node to node, in the header `Skvaller-Request`. A client may choose it, so it is
-accepted only if it is short and plain.
+accepted only if it is short and has no special characters.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 STEPS_MAX: Final = 32
-"""Steps kept of one request. A pull tries a handful of sources; what exceeds this is still counted."""
+"""The maximum number of steps kept for one request. A pull tries only a few sources. Further steps still reach the
+metrics.
+"""
 
 
 _random = Random()  # noqa: S311 (an id is no secret)
@@ -34,32 +37,34 @@ _ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class What(StrEnum):
-    """What a step was. The first part says why a source did not give the object; the rest how the pull went on."""
+    """The kind of a step. The first group says why a source did not serve the object, and the others how the pull
+    continued.
+    """
 
     ABSENT = "absent"
-    """It does not have the object: not in the store, no holder in the index, a 404 of the registry."""
+    """The source lacks the object: it is not in the store, the index has no holder, or the registry answered 404."""
     STALE = "stale"
-    """A peer that the index names as a holder no longer has it."""
+    """A peer that the index lists as a holder no longer has the object."""
     FULL = "full"
     """All upload slots of the peer are taken."""
     UNAVAILABLE = "unavailable"
-    """It did not answer in time, broke off, or answered what cannot be used."""
+    """The source timed out, broke off, or sent an unusable response."""
     CORRUPT = "corrupt"
-    """Its bytes do not have the digest."""
+    """The source's bytes do not match the digest."""
     REFUSED = "refused"
-    """The registry said no to this client."""
+    """The registry refused this client."""
     OVER_QUOTA = "over_quota"
     """The registry rate limits this client (429)."""
 
     HEDGED = "hedged"
-    """It was slow, so another one was tried as well."""
+    """The source was slow to respond, so a second one was tried in parallel."""
     STALLED = "stalled"
-    """It sent much less than other peers, and was abandoned."""
+    """The source was too slow, and was abandoned."""
     RESUMED = "resumed"
-    """The rest of an answer that broke off comes from here."""
+    """This source continues a response that broke off."""
 
     LED = "led"
-    """This node fetched the object from upstream for all nodes (or, from another zone, for those of its zone)."""
+    """This node fetched the object from the registry for all nodes, or from another zone for the nodes of its zone."""
     FOLLOWED = "followed"
     """The object comes from another node's transfer."""
     ESCAPED = "escaped"
@@ -67,7 +72,7 @@ class What(StrEnum):
 
 
 ASIDE: Final = frozenset({404, 503})
-"""The answers after which a runtime asks the registry itself."""
+"""The statuses that make a runtime fall back to the registry."""
 
 MISSES: Final = frozenset(
     {What.ABSENT, What.STALE, What.FULL, What.UNAVAILABLE, What.CORRUPT, What.REFUSED, What.OVER_QUOTA}
@@ -77,24 +82,24 @@ HERD: Final = frozenset({What.LED, What.FOLLOWED, What.ESCAPED})
 
 
 class Step(NamedTuple):
-    """`source` is one of `store`, `peer`, `upstream`; `who` names the member, where there is one."""
+    """One step of a request. `source` is `store`, `peer` or `upstream`, and `who` is the member's name, if any."""
 
     what: What
     source: str
     who: str = ""
 
     def __str__(self) -> str:
-        """The step in words, as the log and the page tell it."""
+        """Describe the step for the log and the live page."""
         if self.what is What.ABSENT:
             return _ABSENT[self.source]
         if self.what is What.LED and self.source == "peer":
             return "this node led its zone"
-        return _WORDS[self.what].format(self.who or _NAMES[self.source])
+        return _MESSAGES[self.what].format(self.who or _NAMES[self.source])
 
 
 _NAMES: Final = {"store": "the store", "peer": "a peer", "upstream": "the registry"}
 _ABSENT: Final = {"store": "not in the store", "peer": "no peer has it", "upstream": "the registry does not have it"}
-_WORDS: Final = {
+_MESSAGES: Final = {
     What.STALE: "{} no longer has it",
     What.FULL: "{} has no free upload slot",
     What.UNAVAILABLE: "{} is unavailable",
@@ -112,7 +117,7 @@ _WORDS: Final = {
 
 @dataclass(slots=True)
 class RequestTrace:
-    """The id of a request and the steps that were taken for it; `watch` is called with each at once."""
+    """The id of a request and its steps. `watch` is called with each step when it is added."""
 
     id: str = field(default_factory=lambda: _random.getrandbits(64).to_bytes(8).hex())
     watch: Callable[[Step], None] | None = None
@@ -120,12 +125,12 @@ class RequestTrace:
 
     @classmethod
     def of(cls, header: str | None, watch: Callable[[Step], None]) -> RequestTrace:
-        """The trace of a request that came with this header; one without a usable id gets its own."""
+        """Create the trace for a request with this `Skvaller-Request` header. A missing or invalid id is replaced."""
         return cls(header, watch) if header and _ID.fullmatch(header) else cls(watch=watch)
 
     @contextmanager
     def failures_of(self, source: str) -> Iterator[None]:
-        """Note why a source did not help, when it fails."""
+        """If the block raises `SourceError`, add a step with the reason."""
         try:
             yield
         except SourceError as error:
@@ -143,38 +148,38 @@ class RequestTrace:
 
 @dataclass(slots=True, eq=False)
 class ResponseRecord:
-    """What the client got; it is filled in while the answer is given. Durations are in seconds from its beginning."""
+    """Describes a response, and is filled in while that is sent. Durations are in seconds from `began_at`."""
 
     began_at: float
-    """By the monotonic clock."""
+    """A time of the monotonic clock."""
     method: str = "GET"
     reader: str = ""
-    """The member that asks, as it says; "" for the runtime."""
+    """The name that the requesting member reports, or "" for the runtime."""
     request: Request | None = None
-    """None when the client meant no object: a listing, nonsense."""
+    """None if the request was not for an object, such as a listing or an invalid request."""
     status: int = 0
     content: Content | None = None
-    """None when the client got none."""
+    """None if the response has no content."""
     message: str = ""
-    """Why it got none."""
+    """Why the response has no content."""
     first_byte_s: float = 0.0
-    """Until the status line, which goes out when the first bytes have arrived."""
+    """The time until the status line, which is sent when the first bytes have arrived."""
     duration_s: float = 0.0
-    """Until the last byte."""
+    """The time until the last byte."""
     source_s: float = 0.0
-    """Of this, how long more content was waited for after the first bytes; the rest the client took."""
+    """The time spent waiting for the source after the first bytes. The rest was spent waiting for the client."""
     progress: Callable[[], int] = int
-    """How many bytes of content went out, also while they do."""
+    """Returns how many bytes of content have been sent so far."""
     complete: bool = False
-    """Whether all did."""
+    """Whether all of the content was sent."""
     described: Digest | None = None
     """The digest in a successful response without content, such as to a HEAD."""
 
     @property
     def source(self) -> str:
-        """Where the content comes from, as `Content.source` says.
+        """The origin of the content, as in `Content.source`.
 
-        Without content: `aside` when the runtime is sent to the registry, else `none`.
+        Without content, this is `aside` if the runtime falls back to the registry, and otherwise `none`.
         """
         if self.content is not None:
             return self.content.source
@@ -185,15 +190,15 @@ class Observer(Protocol):
     """Receives the steps and results of requests."""
 
     def noted(self, step: Step) -> None:
-        """A step was taken for a request."""
+        """Called for each step of a request."""
         ...
 
     def answered(self, answer: ResponseRecord) -> None:
-        """A status line goes out. Is there content, then `ended` follows."""
+        """Called when the status line is sent. If the response has content, `ended` follows."""
         ...
 
     def ended(self, answer: ResponseRecord) -> None:
-        """The content has been sent, or source or client broke off."""
+        """Called when the content has been sent, or the source or the client broke off."""
         ...
 
 

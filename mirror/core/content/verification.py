@@ -27,9 +27,11 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 VERIFY_FIRST_BYTES_MAX: Final = 8 * 1000 * 1000
-"""Raising it holds more back (memory per request, and time to the first byte) and verifies more."""
+"""The size up to which a blob is verified before it is sent. A higher value verifies more blobs, but costs memory for
+each request and delays the first byte.
+"""
 IN_MEMORY_BYTES_MAX: Final = 256 * 1024
-"""A blob up to this size goes through no file. Nodes pass it on only when they have all of it."""
+"""A blob up to this size is kept in memory instead of a file. Nodes pass it on only when they have all of it."""
 SIZED_S: Final = 5.0
 """How long a blob that may be small is read before it streams. A higher value verifies more slow blobs, and uses more
 of the time that a client waits for a response (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
@@ -41,15 +43,15 @@ def hashed_on_its_way(request: Request, size: int | None) -> bool:
 
 
 async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:
-    """Open by digest through `open_`; small objects come back verified, in memory, unless the caller hashes them.
+    """Open an object by digest through `open_`. A small object is verified in memory, unless the caller hashes it.
 
-    Raises `CorruptError` for wrong bytes, `UnavailableError` for a manifest above the size limit.
+    Raises `CorruptError` for wrong bytes, and `UnavailableError` for a manifest above the size limit.
     """
     content = await open_(request)
     limit = MANIFEST_BYTES_MAX if request.kind is Kind.MANIFEST else VERIFY_FIRST_BYTES_MAX
     size = content.descriptor.size
     too_large = size is not None and size > limit
-    beyond_the_end = content.positions == range(0) and size != 0  # 416; no bytes at all are verified as others are
+    beyond_the_end = content.positions == range(0) and size != 0  # a 416; an empty object is verified like any other
     if beyond_the_end or (request.kind is Kind.BLOB and too_large):
         return content
     if request.hashes and hashed_on_its_way(request, size):
@@ -81,7 +83,7 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
         async for chunk in chunks:
             begun += chunk
             if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
-                rest = _BegunBody(begun, chunks, content.body)
+                rest = _PartlyReadBody(begun, chunks, content.body)
                 body = rest if positions is None else _HashedBody(rest, request.digest, positions)
                 return replace(content, positions=positions, body=body)
     except BaseException:
@@ -108,12 +110,14 @@ def _verified(content: Content, request: Request, data: bytes) -> Content:
 
 
 def read_manifest_type(said: str, data: bytes) -> str | None:
-    """The media type that a server `said`, or else the manifest's own. None if the data is no manifest."""
+    """Return the media type that the server reported (`said`), or else the manifest's own. None if it is not a
+    manifest.
+    """
     own = manifest_media_type(data)
     return said if is_manifest_type(said) and data.lstrip().startswith(b"{") else own
 
 
-class _BegunBody:
+class _PartlyReadBody:
     """The bytes that were already read from a body, and then its rest."""
 
     def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes, None], body: Body) -> None:
@@ -139,15 +143,17 @@ class _BegunBody:
 
 
 class _HashedBody:
-    """Some positions of a whole body. The last chunk is held back until the body is known to be right."""
+    """A range of a body that is hashed whole. The last chunk is held back until the digest is verified."""
 
-    def __init__(self, body: _BegunBody, digest: Digest, positions: range) -> None:
+    def __init__(self, body: _PartlyReadBody, digest: Digest, positions: range) -> None:
         self._body = body
         self._digest = digest
         self._positions = positions
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes in order. Raises `CorruptError` in place of the last ones."""
+        """Yield the bytes in order. If the digest is wrong, raises `CorruptError` instead of yielding the last
+        chunk.
+        """
         hasher, position, held = self._digest.hasher(), 0, b""
         start, stop = self._positions.start, self._positions.stop
         async with aclosing(self._body.pieces()) as chunks:

@@ -22,7 +22,9 @@ READ_BYTES: Final = 16 * 1024
 RECORD_BYTES_MAX: Final = 16 * 1024
 """The most plaintext in one TLS record (RFC 8446 section 5.1)."""
 DECRYPT_BYTES: Final = 128 * 1024
-"""OpenSSL gets this much at a time. Its buffer never shrinks, and a small one stays in the CPU's cache."""
+"""The number of bytes passed to OpenSSL at a time. Its buffer never shrinks, and a small one stays in the CPU's
+cache.
+"""
 
 
 class Connection:
@@ -43,7 +45,7 @@ class Connection:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the bytes in the socket are those of the response."""
+        """Whether the connection has no TLS, so that a body can be spliced from the socket."""
         return not self._layers
 
     async def start_tls(self, context: ssl.SSLContext, host: str) -> None:
@@ -63,7 +65,7 @@ class Connection:
         self._layers.append(layer)
 
     async def send(self, data: bytes) -> None:
-        """Send all of it, after any messages that TLS itself has queued. Raises `OSError`."""
+        """Send all of `data`, after any messages that TLS itself has queued. Raises `OSError`."""
         for layer in reversed(self._layers):
             data = layer.encrypt(data)
         if data:
@@ -79,7 +81,7 @@ class Connection:
         return b""
 
     def poll(self, size: int = READ_BYTES) -> bytes:
-        """The bytes that have already arrived, if any. Raises `OSError`."""
+        """Return the bytes that have already arrived, without waiting. Raises `OSError`."""
         try:
             data = self.socket.recv(size)
         except BlockingIOError:
@@ -93,7 +95,9 @@ class Connection:
         return data
 
     def is_quiet(self) -> bool:
-        """Whether it is still open and has received nothing, which would be mistaken for the next response."""
+        """Whether an idle connection is still open and has received no bytes, which would be mistaken for the next
+        response.
+        """
         try:
             return not (self.poll() or self._has_ended)
         except OSError:
@@ -105,7 +109,7 @@ class Connection:
             self.socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close it at once, without TLS's closing alert. A `receive` in progress raises."""
+        """Close the socket immediately, without TLS's closing alert. A `receive` in progress raises."""
         self._stop_waiting()
         if self.is_open:
             self.before_close(self.socket)
@@ -123,7 +127,7 @@ class Connection:
             raise ConnectionAbortedError("the agent closed the connection")
 
     def _stop_waiting(self) -> None:
-        """This must precede closing: afterwards the descriptor's number may belong to another socket."""
+        """Stop watching the socket. Call this before closing it, because its descriptor number may then be reused."""
         if self._readable is not None:
             self._loop.remove_reader(self.socket.fileno())
             self._readable.set()
@@ -151,7 +155,7 @@ class _TlsLayer:
         return self.outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes:
-        """The plaintext of all complete records, so that no byte is left here while its reader waits for the socket."""
+        """Decrypt all complete records, so that no plaintext is left here while the reader waits for the socket."""
         records, view = [], memoryview(data)
         for start in range(0, len(data) or 1, DECRYPT_BYTES):
             self.incoming.write(view[start : start + DECRYPT_BYTES])

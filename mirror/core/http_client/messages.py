@@ -26,7 +26,7 @@ _CHUNKED: Final = re.compile(rb"\ntransfer-encoding:[ \t]*chunked[ \t]*\r?\n", r
 
 
 def write_request(method: str, target: str, headers: Iterable[tuple[str, str]]) -> bytes:
-    """A request without a body. Raises ValueError for a header that would be read as several."""
+    """Serialize a request without a body. Raises ValueError for a header that would be read as several."""
     lines = [f"{method} {target} HTTP/1.1"]
     for name, value in headers:
         if not _NAME.fullmatch(name) or _CONTROL.search(value):
@@ -144,16 +144,16 @@ class ResponseParser:
         return head
 
     def on_message_begin(self) -> None:
-        """Called by llhttp, as are the next four. A second response to one request ends the connection."""
+        """Start a response. llhttp calls all `on_` methods. After a second response, the connection is not reused."""
         self.keeps_connection = False
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Trailers are ignored."""
+        """Record a header. Trailers are ignored."""
         if not self.status:
             self.headers.add(name.decode("latin-1"), value.decode(errors="surrogateescape").strip(" \t"))
 
     def on_headers_complete(self) -> None:
-        """Interim responses (1xx) are skipped."""
+        """Determine the status and the length of the body. Interim responses (1xx) are skipped."""
         status = self._llhttp.get_status_code()
         if self.status:
             return
@@ -170,12 +170,12 @@ class ResponseParser:
         self.status, self._overhead, self.is_complete = status, 0, self.length == 0
 
     def on_body(self, chunk: bytes) -> None:
-        """The body of a second response is dropped."""
+        """Collect a chunk of the body. The body of a second response is dropped."""
         if not self.is_complete:
             self._chunks.append(chunk)
             self.advance(len(chunk))
             self._overhead = 0
 
     def on_message_complete(self) -> None:
-        """The whole response has arrived."""
+        """Record that the whole response has arrived."""
         self.is_complete = bool(self.status)

@@ -66,7 +66,7 @@ class Pool:
             connection = None
 
     def keep(self, connection: Connection) -> None:
-        """Take back a connection that is at the exact end of a response."""
+        """Return a connection to the pool. It must be at the exact end of a response."""
         self._idle[connection] = asyncio.get_running_loop().call_later(self._idle_s, self._drop, connection)
         if self._is_closed or self._idle_s <= 0 or len(self._idle) > self._size_max:
             self._drop(next(iter(self._idle)))
@@ -88,7 +88,7 @@ class Pool:
         self._closed_bytes += received_on(closing) or 0
 
     def _take(self, server: Hashable) -> Connection | None:
-        """The most recently used connection to a server that is still usable."""
+        """Remove and return the most recently used idle connection to a server that is still usable."""
         for connection in reversed(self._idle_to(server)):
             self._idle.pop(connection).cancel()
             if connection.is_quiet():

@@ -28,12 +28,14 @@ if TYPE_CHECKING:
     from mirror.core.oci import ByteRange
 
 GATHER_BYTES: Final = 512 * 1024
-"""A body is read when so much has arrived, less at both ends, or after `mirror.core.content.socket_to_file.GATHER_S`: a
-wake-up costs more than its bytes. More would take up the TCP window, which a distant registry needs."""
+"""The number of bytes that have to arrive before a body is read, because a wake-up costs more CPU than its bytes. It is
+lower at both ends of a body, and applies for at most `mirror.core.content.socket_to_file.GATHER_S`. A higher value
+would take up the TCP window, which a distant registry needs.
+"""
 READ_AHEAD_BYTES: Final = 1024 * 1024
 """The size of each read for one of several parallel ranges. Their TCP windows add up, so each can spare more."""
 PARTIAL_RECORD_BYTES: Final = 20 * 1024
-"""So many of the missing bytes may have left the socket already, in an incomplete TLS record."""
+"""Up to this many of the missing bytes may have left the socket already, in an incomplete TLS record."""
 
 
 async def exchange(pool: Pool, connection: Connection, request: bytes, head_bytes_max: int) -> Response:
@@ -43,7 +45,7 @@ async def exchange(pool: Pool, connection: Connection, request: bytes, head_byte
 
 
 async def request_head(connection: Connection, request: bytes, head_bytes_max: int) -> tuple[ResponseParser, bytes]:
-    """The same, but returns only the head and the body bytes that arrived with it."""
+    """Send a request. Returns the head of the response and the body bytes that arrived with it. Raises `OSError`."""
     head, ahead = ResponseParser(head_bytes_max, has_body=not request.startswith((b"HEAD ", b"CONNECT "))), b""
     await connection.send(request)
     while not head.status:
@@ -75,7 +77,7 @@ class Response:
         self.is_read_ahead = False
         """Whether no reader waits for the body yet. It is then read in steps of `READ_AHEAD_BYTES`."""
         self.other_origin = ""
-        """The server that sent it, if a redirect led away from the one that was asked."""
+        """The server that sent the response, if a redirect led away from the first server."""
         self.target = ""
         """The path and query of the URL that sent it, which may hold a signature."""
         self.repeat: Callable[[ByteRange | None], Awaitable[Response]] | None = None
@@ -90,7 +92,9 @@ class Response:
 
     @property
     def came(self) -> int:
-        """About how many bytes of the body have reached this machine, read or not; `length` if that is unknown."""
+        """Roughly how many bytes of the body have reached this machine, read or not. It is `length` if that is
+        unknown.
+        """
         received = None if self.parser.is_complete else received_on(self._connection.socket)
         if received is None or self._body_begins_at is None:
             return self.length or 0
@@ -115,7 +119,7 @@ class Response:
             self._buffered = self.parser.parse(data)
 
     async def read(self, silence_s: float | None = None) -> bytes:
-        """The next bytes of the body; b"" at its end. Raises `OSError` after the last byte that arrived."""
+        """Return the next bytes of the body, or b"" at its end. Raises `OSError` after the last byte that arrived."""
         await self.wait_for_body(silence_s=silence_s)
         return self.at_hand()
 
@@ -125,7 +129,7 @@ class Response:
         return chunk
 
     async def read_whole(self, bytes_max: int) -> bytes:
-        """The rest of the body. Raises `OSError`, and ValueError when it is too large."""
+        """Read the rest of the body. Raises `OSError`, and ValueError if it exceeds `bytes_max`."""
         data = bytearray()
         while chunk := await self.read():
             data += chunk
@@ -134,9 +138,10 @@ class Response:
         return bytes(data)
 
     async def open(self, request: Request, origin: str, silence_s: float) -> Content:
-        """The content in a response to a GET by digest, once its first bytes are here. Closing it closes the response.
+        """Return the content of a response to a GET by digest, once its first bytes have arrived.
 
-        From then on a large body may pause for `silence_s`. Raises `UnavailableError`, and then the response is closed.
+        Closing the content closes the response. From now on a large body may pause for `silence_s`. Raises
+        `UnavailableError`, and then the response is closed.
         """
         try:
             descriptor, positions, self._skip = read_head(request, self)
@@ -154,7 +159,7 @@ class Response:
         return Content(descriptor, positions, self, origin)
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The body, or the range of it that `open` selected. Raises `UnavailableError` when the server breaks off."""
+        """Yield the body, or the range of it that `open` selected. Raises `UnavailableError` if it ends early."""
         left = self._wanted
         while left != 0:
             if left and self.splices and self._connection.is_plain and not self._buffered:
@@ -186,7 +191,7 @@ class Response:
         return cast("AsyncGenerator[bytes, None]", self.pieces())
 
     async def _read_gathered(self, left: int | None) -> bytes:
-        """The next bytes, many at a time. A body of unknown length is not gathered: its end would be seen late."""
+        """Read many bytes at a time. A body of unknown length is read at once, because its end would be seen late."""
         size_max = READ_AHEAD_BYTES if self.is_read_ahead else GATHER_BYTES
         size = min(left - PARTIAL_RECORD_BYTES, size_max) if left else 0
         if self._wanted and left and not self.is_read_ahead:
@@ -209,7 +214,7 @@ class Response:
             wake_for(self._connection.socket, size)
 
     def cut(self) -> None:
-        """Make the body break off for its reader."""
+        """Abort the body, so that its reader gets an error."""
         if not self.over:  # else the connection may serve another request by now
             self._connection.cut()
 
@@ -224,5 +229,5 @@ class Response:
                 self._connection.close()
 
     async def aclose(self) -> None:
-        """The same as `close`."""
+        """Close the response, as `close` does."""
         self.close()

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository
 
 EARLY_BYTES_MAX: Final = 1024 * 1024
-"""For a larger object, the download takes longer than the round trip."""
+"""The maximum size of an object that is fetched early. A larger download takes longer than the round trip that it
+saves.
+"""
 AHEAD: Final = 16
 AT_A_TIME: Final = 3
 """How many objects a runtime downloads at a time."""
@@ -30,23 +32,23 @@ RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
 
 
 class Image:
-    """What an image lists, in the order in which runtimes ask for it. `at` is when that became known."""
+    """The objects of an image, in the order in which runtimes request them. `at` is when its manifest was served."""
 
     def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:
         self.sizes = sizes
         self.at = at
         self._objects = list(sizes.items())
-        self._places = {digest: place for place, digest in enumerate(sizes, 1)}
-        self._reached = 0  # the place of the furthest object that was requested
+        self._positions = {digest: place for place, digest in enumerate(sizes, 1)}
+        self._reached = 0  # the position of the furthest object that was requested
         self._begun: set[Digest] = set()
 
     def asked(self, digest: Digest) -> None:
-        """Its client asks for an object."""
+        """Record that the client has requested an object."""
         self._begun.add(digest)
-        self._reached = max(self._reached, self._places.get(digest, 0))
+        self._reached = max(self._reached, self._positions.get(digest, 0))
 
     def next(self) -> list[Digest]:
-        """The objects to fetch now. Each is returned once."""
+        """Return the objects to fetch now. Each is returned only once."""
         large, found = 0, []
         for digest, size in self._objects[self._reached : self._reached + AHEAD]:
             if size > EARLY_BYTES_MAX:
@@ -60,7 +62,7 @@ class Image:
 
 
 class EarlyFetches:
-    """Follows the last image of each repository."""
+    """Starts early fetches for the most recently requested image of each repository."""
 
     def __init__(self) -> None:
         self._images: OrderedDict[Repository, Image] = OrderedDict()
@@ -69,7 +71,7 @@ class EarlyFetches:
     def expect(
         self, repository: Repository, sizes: Mapping[Digest, int], fetch: Callable[[Digest], Awaitable[None]]
     ) -> None:
-        """A client got a manifest that lists these objects."""
+        """Start fetching for a client that has received a manifest with these objects."""
         self._images[repository] = image = Image(sizes)
         self._images.move_to_end(repository)
         if len(self._images) > IMAGES_MAX:
@@ -77,19 +79,19 @@ class EarlyFetches:
         self._begin(image, fetch)
 
     def asked(self, repository: Repository, digest: Digest, fetch: Callable[[Digest], Awaitable[None]]) -> None:
-        """A client asks for an object."""
+        """Record that a client has requested an object, and fetch the small ones that follow it."""
         if image := self._images.get(repository):
             image.asked(digest)
             self._begin(image, fetch)
 
     async def aclose(self) -> None:
-        """Fetch nothing more."""
+        """Cancel all fetches."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def begin(self, fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
-        """Fetch one object."""
+        """Fetch one object in the background."""
         task = asyncio.create_task(_try(fetch, digest))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -100,6 +102,6 @@ class EarlyFetches:
 
 
 async def _try(fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
-    """The client gets the error when it asks for the object itself."""
+    """Fetch an object and ignore a failure. The client gets the error when it requests the object itself."""
     with suppress(SourceError, OSError):
         await fetch(digest)

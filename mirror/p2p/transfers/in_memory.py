@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Content, Request
 
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""The limit for all of them together. Beyond it, objects go through a file."""
+"""The maximum size of all these objects together. Further objects are written to a file."""
 
 Key = TypeVar("Key")
 
@@ -43,7 +43,7 @@ class InMemory(Generic[Key]):
         return True
 
     def find(self, key: Key) -> Content | None:
-        """The content, if it is kept."""
+        """Return the content if it is in memory."""
         return self._contents.get(key)
 
     def open(self, key: Key, request: Request) -> Content | None:
@@ -57,7 +57,7 @@ class InMemory(Generic[Key]):
         return replace(content, positions=positions, body=body, source=source)
 
     def unread(self, key: Key) -> None:
-        """The first request did not read it, so the next one counts as the first."""
+        """Count the next request as the first, because the first one did not read the object."""
         if key in self._contents:
             self._unread.add(key)
 

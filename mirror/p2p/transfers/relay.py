@@ -26,15 +26,18 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.transfer import Transfer
 
 RESTART_PART_MAX: Final = 1 / 3
-"""At most this part of a blob is fetched twice. From a half on, the reader does better to share the holder's link."""
+"""The maximum share of a blob that is fetched twice. From a half on, sharing the holder's link is faster for the
+reader.
+"""
 RESTART_S_MAX: Final = 5.0
-"""Nor more than arrived in this time: the reader waits about as long for the transfer to catch up."""
+"""The maximum age of a relay that is restarted. The reader waits about as long for the transfer to catch up."""
 
 
 class Relay:
     """The body of `content`, which `source` opened for `request`. `over` is called when the relay ends.
 
-    `file` is that of `request.gaps`, if there are any. `share` makes a transfer of the rest in it, unless there is one.
+    `file` belongs to `request.gaps`, if the request has a piece map. `share` starts a transfer of the rest into that
+    file, or returns None if the blob already has a transfer.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Relay:
         self._began_at = asyncio.get_running_loop().time()
 
     def restart(self) -> Request | None:
-        """The request for a transfer from the first byte on; None when it is too late for that."""
+        """Return the request for a transfer from the first byte, or None if it is too late for that."""
         stream, gaps = self._relayed.stream, self.request.gaps
         if stream is None or (gaps is not None and gaps.wanted):
             return None
@@ -75,7 +78,9 @@ class Relay:
         self._relayed.stream.leave()
 
     async def successor(self, position: int) -> Content | None:
-        """The rest from the transfer that replaces the relay, if there is one. Raises `LeftBehindError`."""
+        """Return the rest from the transfer or the faster source that replaces the relay, if any. Raises
+        `LeftBehindError`.
+        """
         gaps = self.request.gaps
         if self._file is not None and gaps is not None:
             gaps.pieces.skip(position)
@@ -92,11 +97,11 @@ class Relay:
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 
     def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The holder's bytes."""
+        """Yield the holder's bytes."""
         return self._relayed.body.pieces()
 
     async def release(self) -> None:
-        """Take no part in pieces, and return the space that was reserved for them."""
+        """Leave the exchange of pieces, and free the space that was reserved for it."""
         self._over(self)
         file, self._file = self._file, None
         if file is not None and self.request.gaps is not None:

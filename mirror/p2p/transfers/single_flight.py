@@ -42,11 +42,12 @@ if TYPE_CHECKING:
     from mirror.stores import Ingest, Store
 
 PENDING_S: Final = 2.0
-"""How long a peer waits for the first bytes of a transfer before it is asked to come back. It must be less than
-`mirror.p2p.peers.health.Timing.first_bytes_s`."""
+"""How long a peer waits for the first bytes of a transfer before it is told to retry. It must be less than
+`mirror.p2p.peers.health.Timing.first_bytes_s`.
+"""
 
 PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
-"""Smaller blobs come as a stream: they have too few pieces to gain from them."""
+"""Smaller blobs are downloaded as a stream, because they have too few pieces to gain from them."""
 
 WINDOW_FROM_BYTES: Final = 64 * 1000 * 1000
 """Smaller blobs stay whole in the spool if it has space. They are usually gone before the kernel writes them out."""
@@ -95,7 +96,7 @@ class Transfers:
         return ((key[0], transfer) for key, transfer in self._transfers.items())
 
     def end_unread(self, registry: str, digests: Collection[Digest]) -> None:
-        """Stop fetching those of these objects that nobody reads."""
+        """Stop the transfers of these objects that have no reader."""
         for (of, _, digest), transfer in list(self._transfers.items()):
             if of == registry and digest in digests:
                 transfer.end_unread()
@@ -142,7 +143,9 @@ class Transfers:
     at_hand = released.Method("cached_objects.transfers_at_hand")
 
     async def follow(self, request: Request) -> Content | None:
-        """The same for a peer, which also waits for a transfer that is being opened, and gets unverified bytes."""
+        """Join a transfer for a peer. Unlike `join`, this waits for one that is being opened, and serves unverified
+        bytes.
+        """
         key = _key(request)
         while opening := self._openings.get(key):
             await opening.over.wait()
@@ -165,7 +168,7 @@ class Transfers:
         return transfer is not None
 
     def unread(self, request: Request) -> None:
-        """The first request did not read the object, so the next one counts as the first."""
+        """Count the next request as the first, because the first one did not read the object."""
         key = _key(request)
         if transfer := self._transfers.get(key):
             transfer.unread()
@@ -183,7 +186,7 @@ class Transfers:
         return self.has_room(request) or self._spool.has_spare_memory(request.size)
 
     def run_ahead(self, request: Request) -> bool:
-        """See `Transfer.run_ahead`; False also when the object is no transfer."""
+        """Call `Transfer.run_ahead`. Returns False if the object has no transfer."""
         transfer = self._transfers.get(_key(request))
         return transfer is not None and transfer.run_ahead()
 
@@ -193,7 +196,7 @@ class Transfers:
         return float("-inf") if transfer is None else transfer.waited_at
 
     def descriptor(self, request: Request) -> Descriptor | None:
-        """What is known of an object in flight."""
+        """Return the descriptor of an object in flight, or None."""
         key = _key(request)
         transfer = self._transfers.get(key)
         content = self._small.find(key) if transfer is None else transfer.content
@@ -294,7 +297,9 @@ class Transfers:
         return await _verified_in_memory(content, request, verify=verify)
 
     def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
-        """Pass a response on without a copy. That of an only reader becomes a transfer when a peer asks for it."""
+        """Pass a response on without a copy. If this node is the holder's only reader, a peer's request starts a
+        transfer.
+        """
         key = _key(request)
 
         def share(rest: Content, file: SpoolFile) -> Transfer | None:
@@ -327,7 +332,9 @@ class Transfers:
             opening.over.set()
 
     async def _runtime_copy(self, request: Request, content: Content) -> RuntimeCopy | None:
-        """containerd creates its file before it asks for a blob. So there is none only for other clients."""
+        """Find the runtime's file for a large blob. containerd creates it before its request, so only other clients
+        have none.
+        """
         if (content.descriptor.size or 0) <= MEMORY_FILE_BYTES or not isinstance(self._store, RuntimeStore):
             return None
         find = partial(self._store.find_ingest, request.digest)
@@ -351,7 +358,7 @@ class Transfers:
             return file
         in_memory = partial(self._spool.take_memory, request.digest, size, verify=needs_hash)
         file = self._spool.take(request.digest, size, verify=needs_hash)
-        # Without the runtime's copy, so small a window would tie this node to its slowest follower.
+        # Without the runtime's copy, such a small window would slow this node down to its slowest follower.
         if file is None and (is_backed or size <= MEMORY_FILE_BYTES) and (file := in_memory()) is None:
             await self._close_finished(above_bytes=0)
             return in_memory()
@@ -372,7 +379,9 @@ class Transfers:
         return self._spool.take(request.digest, size, verify=False, whole=True)
 
     async def _close_finished(self, above_bytes: int = VERIFY_FIRST_BYTES_MAX) -> None:
-        """Free the spool of large blobs that only linger. Their readers have them, so the store is about to."""
+        """Close finished transfers of large blobs that have no reader. The runtime has them, so they will be in the
+        store soon.
+        """
         for transfer in list(self._running):
             if transfer.size > above_bytes and transfer.is_idle:
                 await transfer.aclose()
@@ -397,7 +406,7 @@ class Transfers:
 
 
 class Shared:
-    """A source whose objects are opened once for all requests. What cannot be shared comes from `alone`."""
+    """A source that opens each object once for all requests. Objects that cannot be shared come from `alone`."""
 
     def __init__(self, transfers: Transfers, source: Source, alone: Source) -> None:
         self._transfers = transfers
@@ -405,11 +414,11 @@ class Shared:
         self._alone = alone
 
     async def resolve(self, request: Request) -> Descriptor:
-        """As the source does."""
+        """Resolve the reference at the wrapped source."""
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """Open a transfer, or share the one under way."""
+        """Start a transfer, or join the one in progress."""
         return await self._transfers.open(request, self._source, self._alone, verify=False)
 
 
@@ -427,10 +436,10 @@ class InFlight:
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Follow a transfer; it breaks off where the transfer does.
+        """Follow a transfer. The body breaks off where the transfer does.
 
-        Raises `NotYetError` after `PENDING_S` when the transfer has no bytes so far: the peer then knows that this node
-        is alive, and asks again.
+        Raises `NotYetError` if the transfer has no bytes after `PENDING_S`. The peer then knows that this node is
+        alive, and retries.
         """
         if not isinstance(request.reference, Digest):
             raise NotFoundError(f"{request.reference} is not in flight")
@@ -446,7 +455,7 @@ class InFlight:
 
 
 class _Opening:
-    """A source that is being opened for the first of several requests; `failure` is for all of them."""
+    """A source that is being opened for the first of several requests. All of them share its `failure`."""
 
     def __init__(self) -> None:
         self.over = asyncio.Event()
@@ -455,7 +464,9 @@ class _Opening:
 
 
 async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
-    """A small blob that has no file, from the open response. None if that fails, or with `verify` if it streams."""
+    """Verify a small blob that has no file in memory. Returns None if that fails, or with `verify` if the body
+    streams.
+    """
     if verify and not isinstance(content.body, MemoryBody):
         await content.body.aclose()
         return None

@@ -47,7 +47,9 @@ class Reader(Protocol):
 
 
 class Window:
-    """The part of a file from `start` on; holes before it. `changed` waits until a reader comes, moves or leaves."""
+    """The part of a file from `start` on, with holes before it. `changed` waits until a reader joins, moves or
+    leaves.
+    """
 
     def __init__(self, file: SpoolFile, readers: set[Reader], changed: Callable[[], Awaitable[object]]) -> None:
         self.start = 0
@@ -58,10 +60,10 @@ class Window:
         self._changed = changed
 
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
-        """Wait until there is space for `length` bytes behind those that are `written`.
+        """Wait until there is space for `length` bytes after those that are `written`.
 
-        Readers cannot get the last `held_back` of those yet. While there is no reader this waits for one, without end.
-        Raises `UnavailableError` when the filesystem cannot punch.
+        Readers cannot get the last `held_back` of those yet. If there is no reader, this waits for one without a
+        timeout. Raises `UnavailableError` if the filesystem cannot punch holes.
         """
         while written + length - self.start > self._file.room:
             if not await self._file.grow():
@@ -74,7 +76,7 @@ class Window:
         await (self._drop(passed, written + length) if passed > self.start else self._step(written - held_back))
 
     async def _drop(self, stop: int, needed_to: int) -> None:
-        start, self.start = self.start, stop  # nobody reads there from now on
+        start, self.start = self.start, stop  # no reader gets these bytes from now on
         if not await self._file.punch(start, stop):
             raise UnavailableError("the spool is full, and its filesystem cannot free parts of a file")
         self._file.shrink(needed_to - stop)
@@ -135,7 +137,9 @@ class BackedWindow(Window):
         self._stored_at = self._clock()
 
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
-        """See `Window`. A large write may exceed the window, which could never become empty enough for it."""
+        """Wait for space as `Window` does. A large write may exceed the window, which could never become empty enough
+        for it.
+        """
         while written + min(length, self._file.room // 4) - self.start > self._file.room:
             if await self._follow_runtime(written, length):
                 continue

@@ -48,8 +48,10 @@ AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """How far the writer runs ahead of the foremost reader. This bounds what is fetched for a client that has left. A
 reader that wants to start further ahead of the writer than this gets its own request."""
 RANGES_AHEAD_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
-"""The same for the parallel ranges of a runtime, such as 20 of 64 MiB. It writes them in order, so it loses nothing by
-waiting. containerd leaves the end of each range open, unlike clients that read only parts of a blob."""
+"""The limit that replaces `AHEAD_BYTES_MAX` for a runtime's parallel ranges, such as 20 of 64 MiB. The runtime writes
+them in order, so it loses nothing by waiting. containerd leaves the end of each range open, unlike clients that read
+only parts of a blob.
+"""
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
 """How much a reader gets at a time. Its position is known after each piece."""
 CLIENT_BYTES: Final = 2 * 1024 * 1024
@@ -65,8 +67,10 @@ HELD_BACK_BYTES: Final = 64 * 1024
 FIRST_BYTES_S: Final = 10.0
 """How long a reader waits for the byte at its offset before it gets its own request."""
 QUEUED_S: Final = 2.5
-"""The same for a blob in pieces and for a runtime's range, whose response then starts without it: a runtime waits only
-30 s for the headers. It exceeds `mirror.p2p.transfers.single_flight.PENDING_S`, so that a peer is told to come back."""
+"""The wait that replaces `FIRST_BYTES_S` for a blob in pieces and for a runtime's range. The response then starts
+without that byte, because a runtime waits only 30 s for the headers. It exceeds
+`mirror.p2p.transfers.single_flight.PENDING_S`, so that a peer is told to retry.
+"""
 VERIFIED_S: Final = 5.0
 """How long a client waits for a small blob to be verified. A slower blob streams, or the runtime would time out and
 start again at the registry."""
@@ -100,7 +104,7 @@ class Transfer:
         self.descriptor = -1
         self.verifies = file.verifies
         self.closed = False
-        self._counts_as = content.source  # for the request that began it; for those that join, it is in flight
+        self._next_label = content.source  # the metrics label for the first request; later ones count as `in_flight`
         self._file = file
         self._verified = not file.verifies
         self._begins_at = self._foremost = file.written
@@ -131,7 +135,7 @@ class Transfer:
         self._linger()
 
     async def open(self, request: Request, *, verified: bool) -> Content | None:
-        """Open the requested part when its first bytes have arrived; None if another source would be faster.
+        """Open the requested range when its first bytes have arrived. Returns None if another source would be faster.
 
         With `verified`, a small blob opens only when it is complete and its hash is right. After `VERIFIED_S` it
         streams instead, and only its end is held back.
@@ -160,11 +164,13 @@ class Transfer:
             if isinstance(error, TimeoutError | UnavailableError):
                 return None
             raise
-        source, self._counts_as = self._counts_as, "in_flight"
+        source, self._next_label = self._next_label, "in_flight"
         return replace(content, positions=positions, body=body, source=source)
 
     def take_over(self, positions: range) -> Body:
-        """The rest of a response that began elsewhere, however far ahead. Raises `LeftBehindError` if it is gone."""
+        """Continue a response that began elsewhere, however far ahead it is. Raises `LeftBehindError` if the bytes are
+        gone.
+        """
         if not self.joinable or self._has_dropped(positions.start):
             raise LeftBehindError("the transfer that had the rest is gone")
         return TransferBody(self, positions, gathers=self._keeps_all)
@@ -202,7 +208,7 @@ class Transfer:
         return position < self._start and not (self._copy and self._copy.has(position))
 
     async def piece(self, reader: Reader, stop: int) -> FilePiece:
-        """A reader's next bytes, at most up to `stop`. Raises `LeftBehindError` if they have been dropped."""
+        """Return a reader's next bytes, at most up to `stop`. Raises `LeftBehindError` if they have been dropped."""
         start = reader.position
         stop = min(stop, self.readable, start + self.piece_bytes_max)
         if start >= self._start and not reader.left_behind:
@@ -215,7 +221,7 @@ class Transfer:
         return piece
 
     def _is_kept(self, reader: Reader, position: int) -> bool:
-        reader.moves += 1  # this is asked before more of a piece is taken
+        reader.moves += 1  # the consumer calls this before it takes more of a piece
         return not reader.left_behind and position >= self._start
 
     @property
@@ -235,17 +241,17 @@ class Transfer:
 
     @property
     def readers(self) -> int:
-        """How many readers it has."""
+        """The number of readers."""
         return len(self._readers)
 
     @property
     def is_idle(self) -> bool:
-        """Whether it only lingers: a reader got its last byte, and no other is left."""
+        """Whether the transfer is finished: a reader has received its last byte, and no reader is left."""
         return self._was_read and not self._readers and self._feeding.done()
 
     @property
     def paused(self) -> bool:
-        """Whether it has lost its sources but not its bytes, so that it can `go_on`."""
+        """Whether the transfer has lost its sources but not its bytes, so that `go_on` can resume it."""
         return isinstance(self.failure, NoSourceLeftError) and self._closing is None
 
     @property
@@ -266,13 +272,13 @@ class Transfer:
 
     @property
     def readable(self) -> int:
-        """How far readers may get now."""
+        """The position up to which readers may read now."""
         if self.descriptor < 0:
             return 0
         return self.written if self._verified else min(self.written, max(0, self.size - HELD_BACK_BYTES))
 
     async def reach(self, position: int) -> None:
-        """Wait until the byte at `position` can be read. Raises `UnavailableError` when that will not be."""
+        """Wait until the byte at `position` can be read. Raises `UnavailableError` if the transfer fails first."""
         while self.readable <= position:
             if self.failure is not None:
                 raise type(self.failure)(str(self.failure))
@@ -294,8 +300,8 @@ class Transfer:
                 wake()
 
     def unread(self) -> None:
-        """The first request did not read it, so the next one counts as the first."""
-        self._counts_as = self.content.source
+        """Count the next request as the first, because the first one did not read the blob."""
+        self._next_label = self.content.source
 
     def run_ahead(self) -> bool:
         """Fetch the whole blob, however far behind its readers are. False if the file has no space for that."""
@@ -314,7 +320,7 @@ class Transfer:
         self.progressed(reader)
 
     def progressed(self, reader: Reader) -> None:
-        """A reader has advanced."""
+        """Record that a reader has advanced."""
         self._foremost = max(self._foremost, reader.position)
         self._readers_changed.notify()
 
@@ -331,7 +337,7 @@ class Transfer:
         return self._window.start if self._window else self._begins_at
 
     def check(self) -> None:
-        """Assert what always holds."""
+        """Assert the invariants."""
         assert 0 <= self._start <= self.written <= self.size
         assert self._copy or all(reader.position >= self._start for reader in self._readers)
 
@@ -406,7 +412,7 @@ class Transfer:
             await self._window.drain()
 
     async def wait_for_space(self, length: int) -> None:
-        """See `mirror.p2p.transfers.writer.Readers`, also for the next two."""
+        """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
         while self.written - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps:
             await self._readers_changed.wait()
             self._waited_at = asyncio.get_running_loop().time()
@@ -417,7 +423,7 @@ class Transfer:
         return any(isinstance(reader, TransferBody) and reader.gathers for reader in self._readers)
 
     def gather_s(self) -> float:
-        """Less time while another node follows."""
+        """Return how long bytes may collect before they are written. That is shorter while another node follows."""
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
         return FOLLOWED_S if is_followed and self.size <= FOLLOWED_BYTES_MAX else GATHER_S
 
@@ -427,7 +433,8 @@ class Transfer:
             self.descriptor = self._file.reader()
         if self.gaps is not None and self.gaps.in_order:
             self.gaps.written(self.written)
-        # In the next turn: by then a thread brings the next bytes, while readers keep the loop busy for milliseconds.
+        # Wake them in the next iteration of the loop. A thread is then already moving the next bytes, while the readers
+        # keep the loop busy for milliseconds.
         asyncio.get_running_loop().call_soon(self._wake_readers)
 
 
@@ -444,14 +451,16 @@ class _ReaderBody:
         transfer.join(self)
 
     async def aclose(self) -> None:
-        """Leave the transfer to others."""
+        """Stop reading. The transfer continues for its other readers."""
         if self._open:
             self._open = False
             self._transfer.leave(self)
 
 
 class TransferBody(_ReaderBody):
-    """The bytes from a position on, in order. A reader that `gathers` is a local client: it gets many at a time."""
+    """The bytes from a position on, in order. A reader that `gathers` is a local client, and gets many bytes at
+    a time.
+    """
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
         super().__init__(transfer, positions)
@@ -459,10 +468,12 @@ class TransferBody(_ReaderBody):
         self.gathers = gathers
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes as the file grows; raises `UnavailableError` where it ends, `LeftBehindError` in a hole."""
+        """Yield the bytes as the file grows. Raises `UnavailableError` if it ends early, and `LeftBehindError` in a
+        hole.
+        """
         transfer = self._transfer
         if transfer.readable <= self.position:
-            yield b""  # lets the head go out, for which a runtime has less patience
+            yield b""  # lets the headers go out, for which a runtime has a shorter timeout
         while self.position < self._stop:
             if self.gathers and self.position > self._start:
                 with suppress(TimeoutError, UnavailableError):
@@ -485,7 +496,7 @@ class _PieceBody(_ReaderBody):
         self._gaps = gaps
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes as they arrive. Raises `UnavailableError` when the piece stops arriving."""
+        """Yield the bytes as they arrive. Raises `UnavailableError` if the piece stops arriving."""
         gaps, piece = self._gaps, self.position // self._gaps.pieces.piece_bytes
         while self.position < self._stop:
             length = min(gaps.has(self.position), self._stop) - self.position

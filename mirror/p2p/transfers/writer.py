@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from mirror.stores import Ingest
 
 GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
-"""How much may wait in memory for the disk."""
+"""The maximum number of bytes that wait in memory for the disk."""
 END_S: Final = 1.0
 """How long a source may take to end after its last byte."""
 
 
 class Readers(Protocol):
-    """What a writer needs from its transfer."""
+    """The methods that a writer needs from its transfer."""
 
     gaps: Gaps | None
 
@@ -48,7 +48,7 @@ class Readers(Protocol):
         ...
 
     def grown(self) -> None:
-        """The file has more bytes."""
+        """Called when the file has more bytes."""
         ...
 
 
@@ -88,7 +88,7 @@ class Writer:
         await self._content.body.aclose()
 
     async def _read(self) -> None:
-        """Queue the body's pieces. The body may go on only when a piece that is not in memory has been taken."""
+        """Queue the body's pieces. After a piece that is not in memory, wait until the writer has taken it."""
         gaps = self._readers.gaps
         async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
@@ -141,7 +141,7 @@ class Writer:
                 await gaps.changed()
 
     async def _splice(self, piece: SocketPiece) -> None:
-        """Move bytes from a connection into the file without reading them; ends early as `read_piece` does."""
+        """Move bytes from a connection into the file without reading them. This ends early as `read_piece` does."""
         length = wanted = 0
         while piece.sent < piece.length:
             is_fast = 0 < length == wanted

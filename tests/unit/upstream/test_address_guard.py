@@ -1,4 +1,4 @@
-"""Neither a registry's name nor a redirect leads the agent to what only its node should reach."""
+"""Neither a registry's name nor a redirect makes the agent connect to an address that is reserved for the node."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def asked_of(registry: str) -> Request:
         *("64:ff9b:1:fffe::a9fe:a9fe", "::ffff:0.0.0.0"),
     ],
 )
-def test_what_only_the_node_should_reach_is_refused_in_every_form(address: str) -> None:
+def test_an_address_reserved_for_the_node_is_refused_in_every_form(address: str) -> None:
     assert is_refused(address)
 
 
@@ -51,12 +51,12 @@ def test_what_only_the_node_should_reach_is_refused_in_every_form(address: str) 
         *("::10.0.0.1", "64:ff9b::10.0.0.1", "64:ff9b:1::10.0.0.1", "64:ff9b:1:fffe::192.168.1.1", "2002:a00:1::"),
     ],
 )
-def test_private_and_public_networks_are_allowed_for_registries_live_there(address: str) -> None:
+def test_private_and_public_networks_are_allowed(address: str) -> None:
     assert not is_refused(address)
 
 
 @given(st.ip_addresses(network="127.0.0.0/8") | st.ip_addresses(network="169.254.0.0/16"))
-def test_no_address_of_a_refused_network_is_let_through_in_the_clothes_of_ipv6(address: object) -> None:
+def test_a_refused_address_is_also_refused_inside_an_ipv6_address(address: object) -> None:
     assert is_refused(str(address))
     for prefix in ("::ffff:", "::", "::ffff:0:", "64:ff9b::", "64:ff9b:1::"):
         assert is_refused(f"{prefix}{address}")
@@ -70,8 +70,8 @@ def test_no_address_of_a_refused_network_is_let_through_in_the_clothes_of_ipv6(a
     )
     | st.sampled_from([IPv4Address("168.63.129.16"), IPv4Address("198.51.100.127"), IPv4Address("198.127.224.20")]),
 )
-def test_nat64_of_a_site_leads_where_the_address_that_it_carries_does(bits: int, address: IPv4Address) -> None:
-    assume(address.packed[3])  # one that ends with 0 looks like another of a shorter prefix
+def test_a_local_nat64_address_is_judged_by_its_embedded_ipv4_address(bits: int, address: IPv4Address) -> None:
+    assume(address.packed[3])  # an address that ends in 0 looks like another one with a shorter prefix
     octets = bytearray(ip_address("64:ff9b:1::").packed)
     place = bits // 8
     for octet in address.packed:  # RFC 6052, section 2.2
@@ -83,7 +83,7 @@ def test_nat64_of_a_site_leads_where_the_address_that_it_carries_does(bits: int,
 
 @asynccontextmanager
 async def resolving(monkeypatch: pytest.MonkeyPatch, names: dict[str, str]) -> AsyncGenerator[None]:
-    """DNS says what it is told to."""
+    """Make DNS return fixed addresses."""
 
     async def resolve(host: str, port: int = 0, family: int = 0) -> list[dict[str, object]]:
         if host not in names:
@@ -95,7 +95,7 @@ async def resolving(monkeypatch: pytest.MonkeyPatch, names: dict[str, str]) -> A
     yield
 
 
-async def test_a_registrys_name_that_means_loopback_is_not_connected_to(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_registry_name_that_resolves_to_loopback_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async with scripted(SERVED) as victim, resolving(monkeypatch, {"evil.example": HOST}):
         port = victim.url.rpartition(":")[2]
         async with Upstream(Registries({})) as upstream:
@@ -125,9 +125,7 @@ async def test_names_that_never_exist_are_not_looked_up(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("name", ["cache.example", "CACHE.example"])
-async def test_what_is_configured_by_name_is_allowed_where_its_name_leads(
-    monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+async def test_the_addresses_of_a_configured_name_are_allowed(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     async with scripted(SERVED) as registry, resolving(monkeypatch, {name.lower(): HOST}):
         url = f"http://{name}:{registry.url.rpartition(':')[2]}"
         async with Upstream(Registries({"reg.example": (Endpoint(url),)})) as upstream:
@@ -135,7 +133,7 @@ async def test_what_is_configured_by_name_is_allowed_where_its_name_leads(
             assert await read_all(content.body, 1000) == BLOB
 
 
-async def test_a_proxy_of_the_operators_may_be_on_loopback_and_is_not_asked_for_addresses_of_the_node(
+async def test_a_configured_proxy_may_be_on_loopback_but_gets_no_request_for_a_refused_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def refuse(heard: Heard, writer: asyncio.StreamWriter) -> None:
@@ -153,7 +151,7 @@ async def test_a_proxy_of_the_operators_may_be_on_loopback_and_is_not_asked_for_
 
 
 @pytest.mark.parametrize("target", ["169.254.169.254", "0xa9fea9fe", "2852039166", "[::ffff:a9fe:a9fe]"])
-async def test_a_redirect_to_an_address_of_the_node_goes_to_no_proxy_either(
+async def test_a_redirect_to_a_refused_address_is_not_sent_to_a_proxy(
     monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     redirect = answering("307 Temporary Redirect", [f"Location: http://{target}/latest/", "Content-Length: 0"])
@@ -172,7 +170,7 @@ async def test_a_redirect_to_an_address_of_the_node_goes_to_no_proxy_either(
         *(("[0::1]", "0::1"), ("[::ffff:127.0.0.1]", "::ffff:127.0.0.1"), ("[::ffff:7f00:1]", "::ffff:127.0.0.1")),
     ],
 )
-def test_what_is_configured_is_allowed_however_its_address_is_written(host: str, address: str) -> None:
+def test_a_configured_address_is_allowed_in_any_spelling(host: str, address: str) -> None:
     guard = AddressGuard(lambda: [f"http://{host}:5000"])
     guard.check_url(f"http://{host}:5000")
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -1,4 +1,4 @@
-"""Name servers that are slow, silent or gone hold up at most one pull."""
+"""Slow or unresponsive name servers delay at most one pull."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.simulated_time import run
 
 
 class Servers:
-    """Name servers as told: each answer is an address, an error, or waits for `answer`."""
+    """Fake name servers. Each scripted response is an address, an error, or waits for `answer`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.address: str | OSError | None = "192.0.2.1"
@@ -43,7 +43,7 @@ def forgetful(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def note_waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """For how long name servers are waited for, from now on."""
+    """Record the timeout of each wait for the name servers from now on."""
     waited: list[float] = []
     wait = asyncio.wait
 
@@ -55,13 +55,13 @@ def note_waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return waited
 
 
-async def test_what_is_fresh_is_not_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fresh_addresses_are_served_from_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     servers, known = Servers(monkeypatch), Names()
     assert [await ask(known) for _ in range(3)] == ["192.0.2.1"] * 3
     assert servers.asked == 1
 
 
-async def test_a_name_that_does_not_exist_is_asked_for_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_that_does_not_exist_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     servers, known = Servers(monkeypatch), Names()
     servers.address = OSError("no such name")
     for _ in range(2):
@@ -71,7 +71,7 @@ async def test_a_name_that_does_not_exist_is_asked_for_each_time(monkeypatch: py
 
 
 @pytest.mark.usefixtures("forgetful")
-async def test_silent_name_servers_are_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_name_servers_are_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
     servers, known = Servers(monkeypatch), Names()
     servers.address = None
     waited = note_waits(monkeypatch)
@@ -86,7 +86,9 @@ async def test_silent_name_servers_are_waited_for_once(monkeypatch: pytest.Monke
 
 
 @pytest.mark.usefixtures("forgetful")
-async def test_while_name_servers_are_silent_the_last_known_address_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_last_known_address_is_used_while_name_servers_are_unresponsive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     servers, known = Servers(monkeypatch), Names()
     assert await ask(known) == "192.0.2.1"
     servers.address = None
@@ -96,7 +98,7 @@ async def test_while_name_servers_are_silent_the_last_known_address_counts(monke
     await known.close()
 
 
-async def test_names_that_were_asked_for_longest_ago_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_least_recently_used_names_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "NAMES_MAX", 2)
     servers, known = Servers(monkeypatch), Names()
     for port in (1, 2, 3, 3, 2, 1):
@@ -114,7 +116,7 @@ def test_a_slow_name_server_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> No
     assert run(main()) == "192.0.2.2"
 
 
-async def test_a_request_is_not_cancelled_with_the_look_up_of_a_forgotten_name(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_request_is_not_cancelled_with_the_lookup_of_a_dropped_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "NAMES_MAX", 1)
     servers, known = Servers(monkeypatch), Names()
     servers.address = None

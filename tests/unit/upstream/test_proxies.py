@@ -1,4 +1,4 @@
-"""Proxies are chosen as Go's programs choose them, containerd among them."""
+"""Proxies are chosen by Go's rules, which containerd uses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_proxy_is_a_url_or_a_host_with_a_port(value: str, url: str | None) -> 
     assert Proxies.read({"https_proxy": value}).find("https://registry.corp") == url
 
 
-def test_each_scheme_has_its_proxy_and_capitals_come_first() -> None:
+def test_each_scheme_has_its_proxy_and_upper_case_takes_precedence() -> None:
     proxies = Proxies.read({"HTTP_PROXY": "a:1", "http_proxy": "b:1", "https_proxy": "c:1", "HTTPS_PROXY": ""})
     assert (proxies.find("http://r.corp"), proxies.find("https://r.corp")) == ("http://a:1", "http://c:1")
     assert proxies.urls == ("http://a:1", "http://c:1")

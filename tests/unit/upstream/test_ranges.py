@@ -138,7 +138,7 @@ def test_a_blob_comes_sooner_with_one_request_to_the_registry_and_reused_connect
     assert "Authorization" not in registry.store_headers
 
 
-def test_so_does_the_rest_of_a_blob():
+def test_the_rest_of_a_blob_comes_sooner_too():
     assert download(RangedRegistry(BLOB, RATE), part=ByteRange(5_000_001)) < ONE_STREAM_S / 4
 
 

@@ -17,7 +17,7 @@ def challenging(heads):
     return OK if b"Authorization" in heads[-1] else CHALLENGE
 
 
-async def test_a_token_but_no_password_goes_to_the_server_that_challenged_in_the_registrys_place():
+async def test_a_token_but_no_password_goes_to_the_server_that_challenged_instead_of_the_registry():
     async with (
         keeping(challenging) as (behind, _),
         keeping(lambda _: redirect(behind)) as (front, _),

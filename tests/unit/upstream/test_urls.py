@@ -21,7 +21,7 @@ BASE = Url.parse("https://registry.test/v2/lib/app/blobs/x?ns=a")
         ("https://bücher.test/", "https://xn--bcher-kva.test/"),
     ],
 )
-def test_a_redirect_leads_where_it_says(location, whole):
+def test_a_redirect_is_resolved_against_the_current_url(location, whole):
     url = BASE.join(location)
     assert f"{url.origin}{url.target}" == whole
 
@@ -30,10 +30,10 @@ def test_a_redirect_leads_where_it_says(location, whole):
     "location",
     ["gopher://x", "file:///etc/passwd", "http://a b/", "http://a:0", "http://a:x", "http://[::1", "http://@"],
 )
-def test_what_is_no_server_is_refused(location):
+def test_a_url_without_a_valid_server_is_refused(location):
     with pytest.raises(ValueError, match=r"URL|Port"):
         BASE.join(location)
 
 
-def test_credentials_in_a_url_are_no_part_of_its_server():
+def test_credentials_in_a_url_are_not_part_of_its_origin():
     assert Url.parse("http://a.test:b@c.test/") == (Origin("http", "c.test", 80), "/", "Basic YS50ZXN0OmI=")

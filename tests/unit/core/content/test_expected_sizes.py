@@ -1,4 +1,4 @@
-"""A source that gives another size than the manifest does is left for the next one."""
+"""A source that reports another size than the manifest is skipped."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def asked(digest: Digest, kind: Kind = Kind.BLOB, repository: Repository = REPOS
 
 @dataclass
 class Source:
-    """Has a manifest, and notes of which size the objects have to be that it is asked for."""
+    """Serves a manifest, and records the expected size in each request."""
 
     origin: str = "upstream"
     media_type: str = OCI_MANIFEST
@@ -64,7 +64,7 @@ class Source:
 
 
 class Sized:
-    """A source behind the sizes that its own manifests give."""
+    """Wraps a source, and adds the sizes from its manifests to each request."""
 
     def __init__(self, source, expect):
         self._source = source
@@ -75,10 +75,10 @@ class Sized:
 
 
 def ignore(request: Request, digests: Iterable[Digest]) -> None:
-    """What is asked for next is nobody's business here."""
+    """Ignore the objects that a manifest lists."""
 
 
-async def test_what_a_manifest_lists_has_to_have_that_size_in_its_repository() -> None:
+async def test_the_sizes_in_a_manifest_apply_in_its_repository() -> None:
     source = Source()
     sized = Sized(source, ignore)
     await sized.open(asked(LAYER))
@@ -90,7 +90,7 @@ async def test_what_a_manifest_lists_has_to_have_that_size_in_its_repository() -
 
 
 @pytest.mark.parametrize("media_type", [OCI_MANIFEST, DOCKER_MANIFEST, OCI_INDEX, DOCKER_LIST])
-async def test_what_an_image_lists_is_expected_next(media_type: str) -> None:
+async def test_the_objects_of_an_image_are_expected_next(media_type: str) -> None:
     expected: list[tuple[Request, list[Digest]]] = []
     sized = Sized(Source(media_type=media_type), lambda request, digests: expected.append((request, list(digests))))
     request = asked(Digest.of(MANIFEST), Kind.MANIFEST)
@@ -99,7 +99,7 @@ async def test_what_an_image_lists_is_expected_next(media_type: str) -> None:
     assert expected == ([(replace(request, size=None), [CONFIG, LAYER])] if is_image else [])
 
 
-async def test_a_part_of_a_manifest_says_nothing() -> None:
+async def test_a_partial_manifest_is_not_parsed() -> None:
     source = Source()
     sized = Sized(source, ignore)
     await sized.open(asked(Digest.of(MANIFEST), Kind.MANIFEST).in_part(ByteRange(0, 9)))
@@ -107,7 +107,7 @@ async def test_a_part_of_a_manifest_says_nothing() -> None:
     assert source.sizes == [None, None]
 
 
-async def test_only_so_many_sizes_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_remembered_sizes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expected_sizes, "SIZES_MAX", 1)
     source = Source()
     sized = Sized(source, ignore)
@@ -118,7 +118,7 @@ async def test_only_so_many_sizes_are_remembered(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("length", [SIZE - 1, SIZE + 1])
-async def test_a_registry_that_tells_another_size_is_not_read(length: int) -> None:
+async def test_a_registry_that_reports_another_size_is_not_read(length: int) -> None:
     head = [f"Content-Length: {length}"]
     async with scripted(answering("200 OK", head, b"x" * 100)) as server:
         async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:

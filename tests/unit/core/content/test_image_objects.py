@@ -22,7 +22,7 @@ def index(*entries: tuple[bytes, str]) -> bytes:
 
 
 async def walk(*manifests: bytes) -> list[bytes]:
-    """From the first one on. Reading a manifest that is not given fails."""
+    """Walk from the first of these manifests. Reading any other manifest fails."""
 
     async def read(digest):
         return {Digest.of(each): each for each in manifests}[digest]
@@ -30,7 +30,7 @@ async def walk(*manifests: bytes) -> list[bytes]:
     return [step.data for step in await walk_to_image(read, Digest.of(manifests[0]))]
 
 
-async def test_the_walk_reads_only_the_way_to_this_machines_image():
+async def test_the_walk_reads_only_the_manifests_that_lead_to_this_machines_image():
     both = index((FOREIGN, "linux/mips"), (IMAGE, HERE))
     outer = index((both, ""))
     assert await walk(IMAGE) == [IMAGE]

@@ -1,4 +1,4 @@
-"""A file that is being put together: what it says is there is right, whatever fails."""
+"""The bytes that an `IncomingFile` reports as written are right, whatever fails."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_bytes_go_to_their_own_offset_wherever_a_reader_left_the_files_position(
 
 
 @pytest.mark.parametrize("failure", [OSError(errno.EIO, "bad disk"), MemoryError(), RuntimeError("a mistake")])
-def test_a_write_that_fails_in_any_way_is_the_last(
+def test_no_write_is_accepted_after_one_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: Exception
 ) -> None:
     file = incoming(tmp_path / "file")
@@ -80,7 +80,7 @@ def test_a_write_that_fails_in_any_way_is_the_last(
     assert not file.finish()
 
 
-def test_a_connection_that_fails_before_it_gives_anything_changes_nothing(tmp_path: Path) -> None:
+def test_a_connection_that_fails_before_its_first_byte_changes_nothing(tmp_path: Path) -> None:
     file = incoming(tmp_path / "file")
     file.write([DATA[:100]])
     with pair() as (ours, theirs):
@@ -92,7 +92,7 @@ def test_a_connection_that_fails_before_it_gives_anything_changes_nothing(tmp_pa
     assert file.finish() == DIGEST.hex
 
 
-def test_without_a_descriptor_for_a_pipe_the_bytes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_are_copied_if_no_pipe_can_be_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.EMFILE, "too many open files")
 

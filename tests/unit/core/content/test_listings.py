@@ -1,4 +1,4 @@
-"""Tags and referrers: the registry is asked as the client asked, and the next page leads through the mirror again."""
+"""Requests for tags and referrers are forwarded to the registry, and the link to the next page points at the mirror."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TAGS = b'{"name": "lib/app", "tags": ["v1", "v2"]}'
 
 
 async def ask(server: Scripted, path: str, **headers: str) -> tuple[int, Mapping[str, str], bytes]:
-    """What a mirror of `server` answers to a GET."""
+    """Send a GET to a mirror of `server`, and return the response."""
     async with Upstream(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
         app = create_registry(upstream, Metrics().face("client"), lists=upstream)
         async with serving(app) as base, aiohttp.ClientSession() as session:
@@ -39,7 +39,7 @@ def tags_page(*headers: str) -> Script:
 
 
 @pytest.mark.parametrize("asked", ["lib/app/tags/list?n=2&ns=registry.test", "registry.test/lib/app/tags/list?n=2"])
-async def test_tags_are_asked_of_the_registry_with_the_clients_own_credentials(asked: str) -> None:
+async def test_tags_are_requested_from_the_registry_with_the_clients_credentials(asked: str) -> None:
     async with scripted(tags_page()) as server:
         status, headers, body = await ask(server, f"/v2/{asked}", Authorization="Bearer token")
     assert (status, headers["Content-Type"], body) == (200, "application/json", TAGS)
@@ -57,7 +57,7 @@ async def test_tags_are_asked_of_the_registry_with_the_clients_own_credentials(a
     ],
 )
 @pytest.mark.parametrize("host", ["", "http://elsewhere.test"])
-async def test_the_next_page_is_asked_of_the_mirror_too(asked: str, following: str, host: str) -> None:
+async def test_the_link_to_the_next_page_points_at_the_mirror(asked: str, following: str, host: str) -> None:
     async with scripted(tags_page(f'Link: <{host}/v2/lib/app/tags/list?last=v2&n=2>; rel="next"')) as server:
         _, headers, _ = await ask(server, asked)
     assert headers["Link"] == f'<{following}>; rel="next"'
@@ -84,7 +84,7 @@ async def test_referrers_come_with_the_filters_that_the_registry_applied() -> No
         ("lib/app/tags/list?ns=registry.test/evil", 400),
     ],
 )
-async def test_what_the_grammar_refuses_is_not_passed_on(path: str, status: int) -> None:
+async def test_an_invalid_request_is_not_forwarded(path: str, status: int) -> None:
     async with scripted(tags_page()) as server:
         assert (await ask(server, f"/v2/{path}"))[0] == status
     assert server.heard == []
@@ -101,7 +101,7 @@ async def test_what_the_grammar_refuses_is_not_passed_on(path: str, status: int)
         (answering("200 OK", ["Content-Length: 20"], b"{}"), 503),
     ],
 )
-async def test_a_no_is_relayed_and_trouble_is_unavailable(answer: Script, status: int) -> None:
+async def test_a_refusal_is_relayed_and_a_bad_response_is_unavailable(answer: Script, status: int) -> None:
     async with scripted(answer) as server:
         answered, headers, _ = await ask(server, f"/v2/lib/app/tags/list?ns={REGISTRY}")
     assert answered == status
@@ -130,7 +130,7 @@ NEXT = {"last": "v2", "n": "2"}
         ['<http://[/v2/x?last=v1>; rel="next", </v2/x?last=v2&n=2>; rel="next"'],
     ],
 )
-def test_the_next_page_is_found_wherever_it_stands(links: list[str]) -> None:
+def test_the_next_link_is_found_anywhere_in_the_headers(links: list[str]) -> None:
     headers = CIMultiDict(("Link", link) for link in links)
     assert dict(Listing.read(headers, TAGS).next_query) == NEXT
 
@@ -148,7 +148,7 @@ def test_the_next_page_is_found_wherever_it_stands(links: list[str]) -> None:
         '<http://[/v2/x?n=2>; rel="next"',
     ],
 )
-def test_a_link_that_leads_nowhere_is_left_out(link: str) -> None:
+def test_an_unusable_link_is_ignored(link: str) -> None:
     assert "Link" not in Listing.read(CIMultiDict({"Link": link}), TAGS).headers("/v2/x", [])
 
 

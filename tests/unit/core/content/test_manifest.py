@@ -1,4 +1,4 @@
-"""What a manifest lists, and what is taken for nothing in it."""
+"""Parsing the objects that a manifest lists, and skipping invalid entries."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_an_image_lists_blobs_and_an_index_manifests() -> None:
     assert listed(json.dumps(index).encode()) == [Listed(Kind.MANIFEST, LAYER, 9, elsewhere=False)]
 
 
-def test_what_is_said_to_be_elsewhere_is_marked() -> None:
+def test_an_object_with_urls_is_marked_as_elsewhere() -> None:
     layers = [{"digest": str(LAYER), "urls": ["https://elsewhere"]}, {"digest": str(CONFIG)}, {"digest": 5}, None]
     assert [(each.digest, each.elsewhere) for each in listed(json.dumps({"layers": layers}).encode())] == [
         (LAYER, True),
@@ -34,12 +34,12 @@ def test_what_is_said_to_be_elsewhere_is_marked() -> None:
 @pytest.mark.parametrize(
     "document", [b"", b"{", b"[]", b'{"layers": 7}', b'{"layers": [7, {}]}', b'{"config": {"digest": "x", "size": 1}}']
 )
-def test_what_makes_no_sense_lists_nothing(document: bytes) -> None:
+def test_an_invalid_manifest_lists_nothing(document: bytes) -> None:
     assert listed(document) == []
 
 
 @pytest.mark.parametrize("size", [-1, 0, "1", None, 1.5])
-def test_a_size_that_cannot_be_is_none(size: object) -> None:
+def test_an_invalid_size_is_none(size: object) -> None:
     document = json.dumps({"layers": [{"digest": str(LAYER), "size": size}]}).encode()
     assert [each.size for each in listed(document)] == [None]
 

@@ -1,4 +1,4 @@
-"""The resume loop is at least as patient as a runtime that pulls without a mirror. In simulated time."""
+"""The resume loop waits at least as long as a runtime that pulls without a mirror. The clock is simulated."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_follower_outlasts_an_outage_that_its_leader_waits_out() -> None:
     ],
     ids=["the registry breaks off", "the leader crashes", "the leader loses power"],
 )
-def test_after_other_failures_the_runtime_gets_its_turn_at_once(first: FakeRegistry) -> None:
+def test_after_other_failures_the_runtime_takes_over_at_once(first: FakeRegistry) -> None:
     """The runtime may reach the registry when the agent cannot."""
     others = unreachable()
     with pytest.raises(NoSourceLeftError):

@@ -1,4 +1,6 @@
-"""Bytes from a connection into a file: all of them, in order, in large batches, and no waiting for who is silent."""
+"""Bytes move from a connection into a file completely, in order and in large batches. No thread waits for a slow
+source.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ Take = Callable[[socket.socket, int], int]
 
 @contextmanager
 def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
-    """A connection, non-blocking on our side, and its other end."""
+    """A non-blocking connection and its other end."""
     listener = socket.create_server(("127.0.0.1", 0))
     theirs = socket.create_connection(listener.getsockname())
     ours, _ = listener.accept()
@@ -46,7 +48,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 @pytest.fixture(params=["receive", "splice"])
 def take(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Take]:
-    """Either way of bringing bytes into the file `taken`."""
+    """One of the two ways to move bytes into the file `taken`."""
     with (tmp_path / "taken").open("wb", buffering=0) as file:
 
         def write(part: memoryview) -> None:
@@ -75,7 +77,7 @@ def test_all_bytes_come_in_order_and_no_more_than_wanted(take: Take, tmp_path: P
     assert 0 < max(batches) <= BATCH_BYTES
 
 
-def test_what_the_source_gave_before_its_end_is_kept(take: Take, tmp_path: Path) -> None:
+def test_bytes_that_arrived_before_the_end_are_kept(take: Take, tmp_path: Path) -> None:
     with pair() as (ours, theirs):
         theirs.sendall(b"x" * 400)
         theirs.close()
@@ -85,13 +87,14 @@ def test_what_the_source_gave_before_its_end_is_kept(take: Take, tmp_path: Path)
     assert (tmp_path / "taken").read_bytes() == b"x" * 400
 
 
-def test_what_the_source_gave_before_it_failed_is_kept(take: Take, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_that_arrived_before_a_failure_are_kept(take: Take, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_to_file, "FIRST_PAUSE_BYTES_MIN", 1)
     with pair() as (ours, theirs):
         theirs.sendall(b"x")
         time.sleep(0.05)
         theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        monkeypatch.setattr(time, "sleep", lambda _: theirs.close())  # resets the connection while more is waited for
+        # resets the connection while the reader waits for more
+        monkeypatch.setattr(time, "sleep", lambda _: theirs.close())
         assert take(ours, 10) == 1
         assert take(ours, 9) == 0
 
@@ -127,7 +130,7 @@ def test_a_thread_waits_for_a_source_that_is_fast_but_not_for_long(take: Take, m
     assert pauses * PAUSE_S == pytest.approx(BATCH_S, abs=2 * PAUSE_S)
 
 
-def test_a_full_disk_is_no_fault_of_the_source() -> None:
+def test_a_full_disk_is_not_blamed_on_the_source() -> None:
     with pair() as (ours, theirs), open("/dev/full", "wb", buffering=0) as file:  # noqa: PTH123
         fills: list[Callable[[], int]] = [
             lambda: receive(ours, 10, lambda part: write_all(file.fileno(), part, 0)),
@@ -140,7 +143,7 @@ def test_a_full_disk_is_no_fault_of_the_source() -> None:
                 fill()
 
 
-async def test_silence_ends_the_wait_for_a_source() -> None:
+async def test_the_wait_for_a_silent_source_times_out() -> None:
     with pair() as (ours, theirs):
         with pytest.raises(TimeoutError, match=r"silent for 0\.2 s"):
             await readable(ours, 1, 0.2)
@@ -148,7 +151,7 @@ async def test_silence_ends_the_wait_for_a_source() -> None:
         await readable(ours, 1, 5)
 
 
-async def test_many_bytes_are_waited_for_and_few_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_wait_ends_when_many_bytes_arrive_or_soon_after_a_few(monkeypatch: pytest.MonkeyPatch) -> None:
     with pair() as (ours, theirs):
         monkeypatch.setattr(socket_to_file, "GATHER_S", 60.0)
         waiting = asyncio.create_task(readable(ours, 1000, 60))
@@ -173,7 +176,7 @@ async def test_many_bytes_are_waited_for_and_few_for_a_moment_only(monkeypatch: 
         await asyncio.wait_for(waiting, 5)
 
 
-async def test_work_with_a_connection_is_over_when_its_cancellation_is() -> None:
+async def test_a_cancellation_waits_until_the_work_on_a_connection_has_ended() -> None:
     done = threading.Event()
 
     def work() -> None:

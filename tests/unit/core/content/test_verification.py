@@ -1,4 +1,4 @@
-"""Small objects are verified before their first byte goes on, and those that come without any as well."""
+"""Small objects are verified before their first byte is sent, and so are empty responses."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ def asked(kind: Kind, digest: Digest, part: ByteRange | None = None) -> Request:
 
 
 async def nothing(request: Request) -> Content:
-    """A source that answers 200 without a byte."""
+    """A source that answers 200 with an empty body."""
     return Content(Descriptor(OCI_MANIFEST, request.digest, 0), range(0), MemoryBody(b""), "upstream")
 
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("part", [None, ByteRange(0, None)])
-async def test_no_bytes_are_taken_for_an_object_only_when_it_has_none(kind: Kind, part: ByteRange | None) -> None:
+async def test_an_empty_body_is_accepted_only_for_the_empty_object(kind: Kind, part: ByteRange | None) -> None:
     with pytest.raises(CorruptError):
         await open_verified(nothing, asked(kind, Digest.of(b"a layer"), part))
     content = await open_verified(nothing, asked(kind, Digest.of(b""), part))
     assert await read_all(content.body, 1) == b""
 
 
-async def test_a_range_beyond_the_end_of_an_object_is_no_wrong_object() -> None:
+async def test_a_range_beyond_the_end_is_not_reported_as_corrupt() -> None:
     async def beyond(request: Request) -> Content:
         return Content(Descriptor(OCI_MANIFEST, request.digest, 7), range(0), MemoryBody(b""), "upstream")
 

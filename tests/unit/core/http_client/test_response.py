@@ -1,4 +1,4 @@
-"""Reading a body from real sockets: in few steps, to its last byte, and never from a connection that has moved on."""
+"""A body is read from a real socket in few steps, to its last byte, and never after its connection has been reused."""
 
 import asyncio
 import random
@@ -89,7 +89,7 @@ async def test_the_late_end_mark_of_a_chunked_body_of_known_size_keeps_the_conne
 
 
 @pytest.mark.parametrize("closed", ["response", "client"])
-async def test_closing_wakes_the_reader_and_is_not_taken_for_the_end_of_the_body(closed):
+async def test_closing_wakes_the_reader_and_is_not_mistaken_for_the_end_of_the_body(closed):
     async with sent(b"HTTP/1.1 200 OK\r\n\r\nbeginning") as (client, response):
         reading = asyncio.create_task(read_all(response, 100))
         await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""What a runtime will want next, and what it may never ask for."""
+"""Small objects are fetched before the runtime requests them, but only a few."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def image(*sizes: int) -> Image:
     return Image({name(number): size for number, size in enumerate(sizes)})
 
 
-def test_small_objects_are_fetched_a_few_ahead_of_the_last_that_was_asked_for() -> None:
+def test_small_objects_are_fetched_a_few_ahead_of_the_last_request() -> None:
     pulled = image(*[SMALL] * (AHEAD + 8))
     assert pulled.next() == [name(number) for number in range(AHEAD)]
     assert pulled.next() == []
@@ -30,14 +30,14 @@ def test_small_objects_are_fetched_a_few_ahead_of_the_last_that_was_asked_for() 
     assert pulled.next() == [name(number) for number in range(AHEAD + 1, AHEAD + 5)]
 
 
-def test_nothing_is_fetched_behind_what_keeps_a_runtime_busy() -> None:
+def test_nothing_is_fetched_beyond_the_large_layers_that_keep_a_runtime_busy() -> None:
     pulled = image(SMALL, LARGE, LARGE, SMALL, LARGE, SMALL)
     assert pulled.next() == [name(0), name(3)]
     pulled.asked(name(1))
     assert pulled.next() == [name(5)]
 
 
-def test_what_its_client_asked_for_already_is_not_fetched() -> None:
+def test_an_object_that_the_client_has_requested_is_not_fetched() -> None:
     pulled = image(SMALL, SMALL, SMALL)
     pulled.asked(name(2))
     assert pulled.next() == []
@@ -45,7 +45,7 @@ def test_what_its_client_asked_for_already_is_not_fetched() -> None:
     assert pulled.next() == []
 
 
-async def test_what_cannot_be_had_is_left_to_the_client() -> None:
+async def test_a_failed_early_fetch_is_left_to_the_client() -> None:
     asked = []
 
     async def fetch(digest: Digest) -> None:
@@ -60,7 +60,7 @@ async def test_what_cannot_be_had_is_left_to_the_client() -> None:
     assert asked == [name(0), name(1)]
 
 
-async def test_few_images_are_remembered() -> None:
+async def test_the_number_of_remembered_images_is_limited() -> None:
     early, fetched = EarlyFetches(), []
 
     async def fetch(digest: Digest) -> None:

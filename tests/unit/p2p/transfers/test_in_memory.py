@@ -1,4 +1,4 @@
-"""Small objects are shared from memory for a moment, and no more of them than there is room for."""
+"""Small objects are shared from memory for a short time, within a size limit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def content(data: bytes, start: int = 0) -> Content:
     return Content(descriptor, range(start, len(data)), MemoryBody(data[start:]), "upstream")
 
 
-async def test_it_is_given_whole_or_in_part_until_its_time_is_over() -> None:
+async def test_an_object_is_served_whole_or_in_part_until_it_expires() -> None:
     objects: InMemory[str] = InMemory(0.05)
     assert objects.keep("a", content(b"0123456789"))
     parts = (None, b"0123456789", "upstream"), (ByteRange(3, 5), b"345", "in_flight"), (ByteRange(10), b"", "in_flight")
@@ -32,7 +32,7 @@ async def test_it_is_given_whole_or_in_part_until_its_time_is_over() -> None:
     assert objects.find("a") is objects.open("a", REQUEST) is None
 
 
-async def test_parts_and_large_objects_are_not_kept_nor_more_than_there_is_room_for() -> None:
+async def test_parts_large_objects_and_objects_beyond_the_limit_are_not_kept() -> None:
     objects: InMemory[int] = InMemory(60)
     assert not objects.keep(0, content(b"0123456789", start=1))
     assert not objects.keep(0, content(bytes(IN_MEMORY_BYTES_MAX + 1)))

@@ -1,4 +1,4 @@
-"""A transfer that goes on in order after pieces came: no byte is fetched twice, and none is wrong."""
+"""A transfer continues as a stream after pieces have arrived. No byte is fetched twice, and none is wrong."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA
 
 @dataclass
 class Registry:
-    """Gives the object in order; while it is asked, another piece comes from a peer."""
+    """Serves the object in order. During the request, another piece arrives from a peer."""
 
     gaps: Gaps
     asked_from: list[int] = field(default_factory=list)
@@ -54,7 +54,7 @@ class InOrder:
             yield DATA[start : start + EACH // 3]
 
     async def aclose(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 async def put(gaps: Gaps, piece: int) -> None:
@@ -63,7 +63,7 @@ async def put(gaps: Gaps, piece: int) -> None:
     gaps.ring()
 
 
-async def test_a_new_leader_asks_the_registry_for_what_it_lacks_by_then(tmp_path: Path) -> None:
+async def test_a_new_leader_requests_only_the_bytes_that_it_still_lacks(tmp_path: Path) -> None:
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     assert file is not None
     gaps = Gaps(file, len(DATA))
@@ -106,7 +106,7 @@ async def test_a_transfer_that_resumes_does_not_fetch_the_pieces_that_arrived_du
     await transfer.aclose()
 
 
-async def test_a_node_that_has_all_pieces_by_then_asks_for_the_last_one(tmp_path: Path) -> None:
+async def test_a_node_that_has_all_pieces_by_then_requests_the_last_one(tmp_path: Path) -> None:
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     assert file is not None
     gaps = Gaps(file, len(DATA))

@@ -16,7 +16,7 @@ from tests.unit.p2p.transfers.test_transfer import place
 
 @asynccontextmanager
 async def reading(here, holder, size):
-    """The only reader has so much meanwhile, and gets all the right bytes afterwards."""
+    """Within the block, the only reader has read part of the blob. Afterwards it must get all the right bytes."""
     content = resuming(holder, BLOB, await here.open(holder))
     async with aclosing(content.body), aclosing(read_chunks(content.body)) as chunks:
         first = [await anext(chunks) for _ in range(size // CHUNK_BYTES)]
@@ -26,7 +26,7 @@ async def reading(here, holder, size):
 
 
 @pytest.mark.parametrize("size", [0, CHUNK_BYTES, len(DATA) // 4])
-async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_connection(tmp_path, size):
+async def test_a_second_node_gets_the_whole_blob_from_the_only_reader_which_restarts_its_download(tmp_path, size):
     holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here:
         async with reading(here, holder, size) as first:
@@ -37,35 +37,35 @@ async def test_a_second_node_gets_all_from_the_only_reader_who_leaves_its_first_
         assert first.stream.came <= size + CHUNK_BYTES
 
 
-async def test_a_reader_that_has_half_does_not_begin_again(tmp_path):
+async def test_a_reader_that_has_half_of_the_blob_does_not_restart(tmp_path):
     holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, len(DATA) // 2):
         assert await here.transfers.follow(BLOB) is None
     assert len(holder.opened) == 1
 
 
-async def test_a_reader_that_began_long_ago_does_not_begin_again(tmp_path, monkeypatch):
+async def test_a_reader_that_began_long_ago_does_not_restart(tmp_path, monkeypatch):
     monkeypatch.setattr(relay, "RESTART_S_MAX", -1)
     async with place(tmp_path) as here, reading(here, FakePeer(only_reader=True), CHUNK_BYTES):
         assert await here.transfers.follow(BLOB) is None
 
 
 @pytest.mark.parametrize("failure", [UnavailableError("gone"), RefusedError(401, {}, b"")])
-async def test_a_source_that_fails_the_second_time_disturbs_nobody(tmp_path, failure):
+async def test_a_failed_restart_does_not_disturb_the_reader(tmp_path, failure):
     holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES):
         holder.failures.append(failure)
         assert await here.transfers.follow(BLOB) is None
 
 
-async def test_without_room_in_the_spool_the_reader_goes_on_and_tries_once(tmp_path):
+async def test_with_a_full_spool_the_relay_continues_and_tries_to_restart_only_once(tmp_path):
     holder = FakePeer(only_reader=True)
     async with place(tmp_path, 0) as here, reading(here, holder, CHUNK_BYTES):
         assert [await here.transfers.follow(BLOB) for _ in range(2)] == [None, None]
     assert len(holder.opened) == holder.closed == 2
 
 
-async def test_whoever_gave_the_rest_can_be_blamed(tmp_path):
+async def test_the_source_of_the_rest_is_recorded_as_an_origin(tmp_path):
     holder = FakePeer(only_reader=True)
     async with place(tmp_path) as here, reading(here, holder, CHUNK_BYTES) as first:
         holder.name = "another"

@@ -1,4 +1,4 @@
-"""A blob that comes slowly from a peer, and is followed over HTTP: the right bytes, and a clean end."""
+"""A follower gets the right bytes and a clean end from a blob that arrives slowly from a peer."""
 
 import asyncio
 import socket
@@ -23,7 +23,7 @@ SLOW_BYTES = DRIP_BYTES * DRIPS
 
 
 class Peer:
-    """Gives a blob once, on a connection that the test writes to."""
+    """Serves a blob once, on a connection that the test writes to."""
 
     def __init__(self, connection):
         self._connections = [connection]
@@ -46,7 +46,9 @@ class Peer:
 
 @asynccontextmanager
 async def dripping(directory):
-    """Gives the peer's end when the slow bytes were sent, and the answer to a follower that has read them."""
+    """Send the slow bytes. Yields the peer's end of the connection, and the response of a follower that has
+    read them.
+    """
     with socket.create_server((HOST, 0)) as listener:
         ours = socket.create_connection(listener.getsockname())
         ours.setblocking(False)
@@ -74,7 +76,7 @@ async def test_a_follower_gets_the_right_bytes_when_a_slow_link_becomes_fast(tmp
         assert await answer.read() == DATA[SLOW_BYTES:]
 
 
-async def test_a_follower_that_waits_hears_when_the_source_breaks_off(tmp_path):
+async def test_a_waiting_follower_notices_when_the_source_breaks_off(tmp_path):
     async with dripping(tmp_path) as (theirs, answer):
         theirs.close()
         with pytest.raises(aiohttp.ClientPayloadError):

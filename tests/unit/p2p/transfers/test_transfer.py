@@ -1,4 +1,4 @@
-"""Transfers: fetched once, read by many, and never the reason that a pull fails."""
+"""A transfer is fetched once, is read by many, and never makes a pull fail."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def place(directory: Path, bytes_max: int = 10**9) -> AsyncGenerator[Place
 
 @contextmanager
 def files_limited_to(size: int) -> Iterator[None]:
-    """As on a full disk, no file grows beyond `size`."""
+    """Let no file grow beyond `size`, as on a full disk."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     ignored = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
@@ -100,7 +100,7 @@ async def has_given(source: FakeRegistry, given: int) -> None:
     await until(lambda: source.given >= given)
 
 
-async def test_an_object_is_fetched_once_for_all_who_want_it(tmp_path: Path) -> None:
+async def test_an_object_is_fetched_once_for_all_requests(tmp_path: Path) -> None:
     source = FakeRegistry(SMALL, len(SMALL))
     async with place(tmp_path) as here:
         bodies = await asyncio.gather(*(here.read(source, SMALL_BLOB) for _ in range(200)))
@@ -108,7 +108,7 @@ async def test_an_object_is_fetched_once_for_all_who_want_it(tmp_path: Path) -> 
         assert len(source.opened) == 1
 
 
-async def test_a_small_blob_comes_to_a_peer_as_it_grows_and_to_the_client_when_all_of_it_is_right(
+async def test_a_small_blob_streams_to_a_peer_but_reaches_the_client_only_when_verified(
     tmp_path: Path,
 ) -> None:
     source = FakeRegistry(SMALL, open_until=500_000)
@@ -125,7 +125,7 @@ async def test_a_small_blob_comes_to_a_peer_as_it_grows_and_to_the_client_when_a
         assert len(source.opened) == 1
 
 
-async def test_a_small_blob_that_comes_wrong_is_opened_again_and_no_client_gets_a_byte_of_it(tmp_path: Path) -> None:
+async def test_a_corrupt_small_blob_is_opened_again_and_no_client_gets_a_byte_of_it(tmp_path: Path) -> None:
     wrong = FakeRegistry(bytes(1) + SMALL[1:], open_until=500_000)
     right = FakeRegistry(SMALL, len(SMALL))
     async with place(tmp_path) as here:
@@ -140,7 +140,7 @@ async def test_a_small_blob_that_comes_wrong_is_opened_again_and_no_client_gets_
         assert not right.opened[0].hashes
 
 
-async def test_a_reader_begins_where_it_wants_while_the_object_grows(tmp_path: Path) -> None:
+async def test_a_reader_can_start_at_any_offset_while_the_object_grows(tmp_path: Path) -> None:
     source = FakeRegistry(open_until=5_000_000)
     async with place(tmp_path) as here:
         first = asyncio.create_task(here.read(source))
@@ -160,7 +160,7 @@ async def test_a_reader_begins_where_it_wants_while_the_object_grows(tmp_path: P
 
 
 @pytest.mark.parametrize("slow", [False, True])
-async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
+async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_gets_each_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
 ) -> None:
     monkeypatch.setattr(transfer, "CLIENT_S", 0.1 if slow else 60.0)
@@ -186,7 +186,7 @@ async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_what_there_is(
         source.open_until = len(DATA)
 
 
-async def test_a_part_that_nobody_fetches_does_not_fetch_the_whole(tmp_path: Path) -> None:
+async def test_a_range_request_starts_no_transfer(tmp_path: Path) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
         part = ByteRange.starting_at(11_999_000)
@@ -194,7 +194,7 @@ async def test_a_part_that_nobody_fetches_does_not_fetch_the_whole(tmp_path: Pat
         assert source.opened == [BLOB.in_part(part)]
 
 
-async def test_from_the_first_byte_on_is_the_whole(tmp_path: Path) -> None:
+async def test_an_open_range_from_the_first_byte_starts_a_transfer(tmp_path: Path) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
         bodies = await asyncio.gather(
@@ -214,9 +214,7 @@ async def test_a_range_beyond_the_end_of_an_object_in_flight_is_empty(tmp_path: 
 
 
 @pytest.mark.parametrize("failure", [RefusedError(401), RefusedError(404), OverQuotaError("slow down")])
-async def test_a_no_belongs_to_the_request_that_got_it_and_the_next_asks_for_itself(
-    tmp_path: Path, failure: SourceError
-) -> None:
+async def test_a_refusal_is_not_shared_with_the_next_request(tmp_path: Path, failure: SourceError) -> None:
     source = FakeRegistry(failures=[failure])
     async with place(tmp_path) as here:
         bodies = await asyncio.gather(*(here.read(source) for _ in range(5)), return_exceptions=True)
@@ -235,7 +233,7 @@ async def test_each_request_asks_with_its_own_credentials(tmp_path: Path) -> Non
     assert [request.authorization for request in source.opened] == [None, "Basic bob", "Basic alice"]
 
 
-async def test_a_registry_that_does_not_answer_is_asked_once_for_all_who_wait(tmp_path: Path) -> None:
+async def test_an_unresponsive_registry_gets_one_request_for_all_waiting_clients(tmp_path: Path) -> None:
     source = FakeRegistry(failures=[UnavailableError("down")] * 5)
     async with place(tmp_path) as here:
         outcomes = await asyncio.gather(*(here.read(source) for _ in range(5)), return_exceptions=True)
@@ -245,7 +243,7 @@ async def test_a_registry_that_does_not_answer_is_asked_once_for_all_who_wait(tm
         assert await here.read(source) == DATA
 
 
-async def test_one_who_hangs_up_while_the_source_is_opened_leaves_the_others_a_chance(tmp_path: Path) -> None:
+async def test_a_client_that_hangs_up_while_the_source_is_opened_does_not_fail_the_others(tmp_path: Path) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
         first, second = (asyncio.create_task(here.read(source)) for _ in range(2))
@@ -254,7 +252,7 @@ async def test_one_who_hangs_up_while_the_source_is_opened_leaves_the_others_a_c
         assert await second == DATA
 
 
-async def test_readers_that_leave_do_not_stop_it_while_another_reads(tmp_path: Path) -> None:
+async def test_a_transfer_continues_while_any_reader_is_left(tmp_path: Path) -> None:
     source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
         contents = [await here.open(source) for _ in range(5)]
@@ -264,7 +262,7 @@ async def test_readers_that_leave_do_not_stop_it_while_another_reads(tmp_path: P
         assert await read_all(contents[0].body, len(DATA)) == DATA
 
 
-async def test_it_lingers_for_a_client_that_comes_back_and_then_goes(
+async def test_a_transfer_lingers_for_a_client_that_reconnects_and_then_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.2)
@@ -285,7 +283,7 @@ async def test_it_lingers_for_a_client_that_comes_back_and_then_goes(
     assert descriptors() == before
 
 
-async def test_what_is_not_to_be_fetched_further_ends_at_once_unless_somebody_reads_it(tmp_path: Path) -> None:
+async def test_end_unread_stops_a_transfer_only_if_it_has_no_reader(tmp_path: Path) -> None:
     source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
         content = await here.open(source)
@@ -301,7 +299,7 @@ async def test_what_is_not_to_be_fetched_further_ends_at_once_unless_somebody_re
             await here.over()
 
 
-async def test_it_runs_only_so_far_ahead_of_its_foremost_reader(
+async def test_the_writer_runs_only_a_limited_distance_ahead_of_the_foremost_reader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", 2_000_000)
@@ -314,7 +312,7 @@ async def test_it_runs_only_so_far_ahead_of_its_foremost_reader(
         assert await read_all(content.body, len(DATA)) == DATA
 
 
-async def test_when_the_source_is_lost_it_goes_on_where_the_file_ends(tmp_path: Path) -> None:
+async def test_a_transfer_that_loses_its_source_resumes_where_the_file_ends(tmp_path: Path) -> None:
     source, other = FakeRegistry(fails_at=5_000_000), FakeRegistry(origin="peer", relays=["rae"])
     async with place(tmp_path) as here:
         content = await here.transfers.open(BLOB, FirstOf([source, other]), source, verify=True)
@@ -324,7 +322,7 @@ async def test_when_the_source_is_lost_it_goes_on_where_the_file_ends(tmp_path: 
         assert (content.givers, content.relays) == (["upstream", "peer"], ["rae"])
 
 
-async def test_a_source_that_takes_too_long_to_go_on_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_source_that_takes_too_long_to_resume_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mirror.core.content.resuming.REOPEN_S_MAX", 0.1)
 
     class Hanging(FakeRegistry):
@@ -337,7 +335,9 @@ async def test_a_source_that_takes_too_long_to_go_on_is_not_waited_for(monkeypat
         await read_all(content.body, len(DATA))
 
 
-async def test_when_every_source_is_lost_readers_get_what_there_is_and_newcomers_begin_anew(tmp_path: Path) -> None:
+async def test_when_every_source_is_lost_readers_get_the_written_bytes_and_new_requests_start_again(
+    tmp_path: Path,
+) -> None:
     source = FakeRegistry(fails_at=3_000_000)
     async with place(tmp_path) as here:
         content = await here.open(source)
@@ -358,7 +358,7 @@ async def test_when_every_source_is_lost_readers_get_what_there_is_and_newcomers
 
 
 @pytest.mark.parametrize("limit", [0, 3_000_000])
-async def test_on_a_full_disk_readers_go_on_from_elsewhere(tmp_path: Path, limit: int) -> None:
+async def test_on_a_full_disk_readers_continue_from_another_source(tmp_path: Path, limit: int) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
         with files_limited_to(limit):
@@ -367,7 +367,7 @@ async def test_on_a_full_disk_readers_go_on_from_elsewhere(tmp_path: Path, limit
         await here.over()
 
 
-async def test_what_nobody_else_reads_is_relayed_without_a_copy_unless_it_is_to_be_hashed(tmp_path: Path) -> None:
+async def test_a_blob_with_one_reader_is_relayed_without_a_copy_unless_it_has_to_be_hashed(tmp_path: Path) -> None:
     source = FakeRegistry(origin="peer", only_reader=True)
     async with place(tmp_path) as here:
         content = await here.transfers.open(BLOB, source, source, verify=False)
@@ -391,9 +391,7 @@ async def test_beyond_the_limit_of_the_spool_objects_are_relayed(tmp_path: Path)
             await here.open(source, verify=True)
 
 
-async def test_the_room_of_a_transfer_that_is_over_is_free_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_finished_transfer_frees_its_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.0)
     async with place(tmp_path, bytes_max=len(DATA)) as here:
         for number in range(1, 4):
@@ -404,7 +402,7 @@ async def test_the_room_of_a_transfer_that_is_over_is_free_again(
 
 MEBIBYTE = 2**20
 METADATA_BYTES = 64 * 1024
-"""What a filesystem takes of its own for a file."""
+"""The space that a filesystem needs for a file's metadata."""
 
 
 async def test_a_window_holds_a_part_of_a_large_object_and_every_byte_is_right(
@@ -430,11 +428,11 @@ async def test_a_window_holds_a_part_of_a_large_object_and_every_byte_is_right(
         assert len(source.opened) == 1
 
 
-async def test_a_spool_directory_that_is_not_there_is_made(tmp_path: Path) -> None:
+async def test_a_missing_spool_directory_is_created(tmp_path: Path) -> None:
     directory = tmp_path / "new" / "spool"
     Spool(directory, 10**9).check()
     assert directory.stat().st_mode & 0o777 == 0o700
-    directory.rmdir()  # as those do who tidy up
+    directory.rmdir()  # as a cleanup job would
     file = Spool(directory, 10**9).take(Digest.of(b"x"), 1, verify=False)
     assert file is not None
     assert await file.write([b"x"])
@@ -442,9 +440,7 @@ async def test_a_spool_directory_that_is_not_there_is_made(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("size", [5_000_000, 50_000_000])
-async def test_a_file_asks_for_blocks_ahead_of_what_is_written_but_not_beyond_its_room(
-    tmp_path: Path, size: int
-) -> None:
+async def test_a_file_allocates_blocks_ahead_of_its_writes_but_not_beyond_its_space(tmp_path: Path, size: int) -> None:
     file = Spool(tmp_path, 10**9).take(Digest.of(b""), size, verify=False)
     assert file is not None
     ahead = []
@@ -459,7 +455,7 @@ async def test_a_file_asks_for_blocks_ahead_of_what_is_written_but_not_beyond_it
     await file.abort()
 
 
-async def test_a_window_asks_for_blocks_again_in_the_room_that_was_punched(tmp_path: Path) -> None:
+async def test_a_window_allocates_blocks_again_after_a_punch(tmp_path: Path) -> None:
     file = Spool(tmp_path, spool.WINDOW_BYTES_MIN).take(Digest.of(b""), 10**9, verify=False)
     assert file is not None
     assert file.room == spool.WINDOW_BYTES_MIN == 4 * PUNCH_BYTES
@@ -482,7 +478,7 @@ async def test_a_window_asks_for_blocks_again_in_the_room_that_was_punched(tmp_p
     await file.abort()
 
 
-async def test_a_few_large_objects_leave_room_for_others(tmp_path: Path) -> None:
+async def test_a_few_large_objects_leave_space_for_others(tmp_path: Path) -> None:
     """Three layers at a time, each larger than what the others leave: all can be shared."""
     room = Spool(tmp_path, 400_000_000)
     files = [room.take(Digest.of(b"%d" % size), size, verify=False) for size in (540_000_000, 200_000_000, 150_000_000)]
@@ -492,7 +488,7 @@ async def test_a_few_large_objects_leave_room_for_others(tmp_path: Path) -> None
     assert small.room == 5_000_000, "what is small is kept whole"
 
 
-async def test_nobody_joins_where_a_window_has_a_hole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_reader_joins_where_a_window_has_a_hole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spool, "WINDOW_BYTES", 4 * PUNCH_BYTES)
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", PUNCH_BYTES)
     monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
@@ -518,14 +514,14 @@ LARGE_BLOB = BLOB.by_digest(Digest.of(LARGE))
 
 @asynccontextmanager
 async def windows(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Place]:
-    """A place where a large blob gets a window, which is full long before its source is as far ahead as it may be."""
+    """A setup in which a large blob gets a window that fills long before the writer reaches its read-ahead limit."""
     monkeypatch.setattr(spool, "WINDOW_BYTES", 4 * PUNCH_BYTES)
     monkeypatch.setattr(spool_window, "HELD_UP_S", 0.2)
     async with place(directory, bytes_max=5 * PUNCH_BYTES) as here:
         yield here
 
 
-async def test_a_full_window_that_nobody_reads_waits_for_who_comes_back(
+async def test_a_full_window_without_readers_waits_for_a_client_that_reconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = FakeRegistry(LARGE, len(LARGE))
@@ -552,7 +548,7 @@ async def test_a_full_window_whose_only_reader_leaves_is_given_up_soon(
         assert source.closed == 1
 
 
-async def test_a_reader_for_whom_others_waited_too_long_is_left_behind(
+async def test_a_reader_that_holds_up_others_for_too_long_is_left_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = FakeRegistry(LARGE, len(LARGE))
@@ -569,7 +565,7 @@ async def test_a_reader_for_whom_others_waited_too_long_is_left_behind(
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["left behind", "broken"])
-async def test_only_a_giver_that_breaks_off_is_not_asked_for_the_rest(
+async def test_a_peer_is_avoided_for_the_rest_only_if_it_broke_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: bool
 ) -> None:
     source, elsewhere = (
@@ -611,7 +607,7 @@ async def test_a_reader_that_moves_is_waited_for_however_slow_it_is(
 
 
 @dataclass(eq=False)
-class Somebody:
+class FakeReader:
     """A reader that the test moves."""
 
     position: int
@@ -619,13 +615,13 @@ class Somebody:
     left_behind: bool = False
 
     def take(self, length: int) -> None:
-        """Go on by so much; not even to the end of the piece, if that is 0."""
+        """Advance by this many bytes. With 0, the reader moves within its current piece."""
         self.moves += 1
         self.position += length
 
 
-class Paper:
-    """A file without bytes."""
+class FakeFile:
+    """A fake file that stores no bytes."""
 
     room = 4 * PUNCH_BYTES
 
@@ -636,24 +632,24 @@ class Paper:
         return True
 
     def shrink(self, _needed: int) -> None:
-        """It has no more than a window needs."""
+        """Do nothing, because the file is no larger than a window."""
 
 
 @contextmanager
-def full_window(*readers: Somebody) -> Iterator[tuple[set[spool_window.Reader], Notifier]]:
-    """A window that has no room until somebody moves, who reads it, and what is to be rung when that changes."""
+def full_window(*readers: FakeReader) -> Iterator[tuple[set[spool_window.Reader], Notifier]]:
+    """Fill a window until a reader moves. Yields its readers and the notifier for their changes."""
     present: set[spool_window.Reader] = {*readers}
     changed = Notifier()
-    each = spool_window.Window(cast("spool.SpoolFile", Paper()), present, changed.wait)
-    waiting = asyncio.create_task(each.make_room(Paper.room, PUNCH_BYTES))
+    each = spool_window.Window(cast("spool.SpoolFile", FakeFile()), present, changed.wait)
+    waiting = asyncio.create_task(each.make_room(FakeFile.room, PUNCH_BYTES))
     yield present, changed
     waiting.cancel()
 
 
-def test_who_comes_while_another_stands_still_is_not_left_behind_in_its_place() -> None:
+def test_a_reader_that_joins_is_not_left_behind_instead_of_a_stalled_one() -> None:
     async def scene() -> None:
-        stalled, newcomer = Somebody(3 * transfer.WINDOW_PIECE_BYTES), Somebody(0)
-        with full_window(Somebody(Paper.room), stalled) as (present, changed):
+        stalled, newcomer = FakeReader(3 * transfer.WINDOW_PIECE_BYTES), FakeReader(0)
+        with full_window(FakeReader(FakeFile.room), stalled) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.1)
             present.add(newcomer)
             changed.notify()
@@ -665,10 +661,10 @@ def test_who_comes_while_another_stands_still_is_not_left_behind_in_its_place() 
     run(scene())
 
 
-def test_who_comes_when_another_moves_in_time_gets_time_of_its_own() -> None:
+def test_a_reader_that_joins_when_another_moves_gets_its_own_timeout() -> None:
     async def scene() -> None:
-        slow, newcomer = Somebody(3 * transfer.WINDOW_PIECE_BYTES), Somebody(0)
-        with full_window(Somebody(Paper.room), slow) as (present, changed):
+        slow, newcomer = FakeReader(3 * transfer.WINDOW_PIECE_BYTES), FakeReader(0)
+        with full_window(FakeReader(FakeFile.room), slow) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.2)
             present.add(newcomer)
             changed.notify()
@@ -681,10 +677,10 @@ def test_who_comes_when_another_moves_in_time_gets_time_of_its_own() -> None:
     run(scene())
 
 
-def test_who_takes_long_for_a_step_but_moves_is_waited_for_until_it_stands_still() -> None:
+def test_a_reader_that_moves_within_a_piece_is_waited_for_until_it_stalls() -> None:
     async def scene() -> None:
-        slow = Somebody(0)
-        with full_window(Somebody(Paper.room), slow):
+        slow = FakeReader(0)
+        with full_window(FakeReader(FakeFile.room), slow):
             for _ in range(10):
                 await asyncio.sleep(0.9 * spool_window.HELD_UP_S)
                 assert not slow.left_behind
@@ -695,7 +691,7 @@ def test_who_takes_long_for_a_step_but_moves_is_waited_for_until_it_stands_still
     run(scene())
 
 
-async def test_what_is_taken_of_a_piece_shows_that_its_reader_moves(tmp_path: Path) -> None:
+async def test_taking_part_of_a_piece_counts_as_moving(tmp_path: Path) -> None:
     source = FakeRegistry()
     async with place(tmp_path) as here:
         body = (await here.open(source)).body
@@ -711,7 +707,7 @@ async def test_what_is_taken_of_a_piece_shows_that_its_reader_moves(tmp_path: Pa
 
 
 @pytest.mark.parametrize("readers", [1, 2])
-async def test_readers_who_are_as_slow_as_each_other_are_all_waited_for(
+async def test_equally_slow_readers_are_all_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, readers: int
 ) -> None:
     source = FakeRegistry(LARGE, len(LARGE))
@@ -746,13 +742,13 @@ async def test_a_client_that_is_left_behind_sees_right_bytes_and_an_end(
         assert len(source.opened) == 1
 
 
-async def test_hashed_bytes_that_are_right_are_given_to_the_end(tmp_path: Path) -> None:
+async def test_hashed_bytes_that_are_right_are_served_to_the_end(tmp_path: Path) -> None:
     async with place(tmp_path) as here:
         assert await here.read(FakeRegistry(), verify=True) == DATA
         assert here.corrupt == []
 
 
-async def test_the_end_of_wrong_bytes_is_given_to_nobody_and_their_giver_is_named(tmp_path: Path) -> None:
+async def test_the_end_of_a_corrupt_blob_is_not_served_and_its_origin_is_reported(tmp_path: Path) -> None:
     source = FakeRegistry(DATA[:-1] + b"x")
     async with place(tmp_path) as here:
         content = await here.open(source, verify=True)
@@ -764,7 +760,7 @@ async def test_the_end_of_wrong_bytes_is_given_to_nobody_and_their_giver_is_name
         )
 
 
-async def test_relays_of_wrong_bytes_are_named_as_well(tmp_path: Path) -> None:
+async def test_the_relays_of_a_corrupt_blob_are_reported_too(tmp_path: Path) -> None:
     async with place(tmp_path) as here:
         content = await here.open(FakeRegistry(DATA[:-1] + b"x", relays=["rae"]), verify=True)
         with pytest.raises(CorruptError):
@@ -772,7 +768,7 @@ async def test_relays_of_wrong_bytes_are_named_as_well(tmp_path: Path) -> None:
         assert here.corrupt == [(DIGEST, ["upstream"], ["rae"])]
 
 
-async def test_a_small_blob_that_comes_wrong_through_a_relay_is_for_that_to_blame(tmp_path: Path) -> None:
+async def test_a_corrupt_small_blob_from_a_relay_is_left_for_the_relay_to_report(tmp_path: Path) -> None:
     wrong = FakeRegistry(bytes(1) + SMALL[1:], relays=["rae"])
     async with place(tmp_path) as here:
         content = await here.transfers.open(SMALL_BLOB, wrong, FakeRegistry(SMALL), verify=False)
@@ -781,7 +777,9 @@ async def test_a_small_blob_that_comes_wrong_through_a_relay_is_for_that_to_blam
         assert here.corrupt == []
 
 
-async def test_a_transfer_that_is_not_hashed_is_not_shared_with_who_wants_it_verified(tmp_path: Path) -> None:
+async def test_a_transfer_that_is_not_hashed_is_not_shared_with_a_request_that_needs_verification(
+    tmp_path: Path,
+) -> None:
     wrong, right = FakeRegistry(b"x" + DATA[1:]), FakeRegistry()
     async with place(tmp_path) as here:
         assert await here.read(wrong) != DATA
@@ -789,7 +787,7 @@ async def test_a_transfer_that_is_not_hashed_is_not_shared_with_who_wants_it_ver
         assert await here.read(wrong) == DATA
 
 
-async def test_what_is_in_flight_is_given_to_peers_in_the_name_of_the_same_registry_alone(tmp_path: Path) -> None:
+async def test_a_transfer_is_served_to_peers_only_for_the_same_registry(tmp_path: Path) -> None:
     source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
         peers = InFlight(here.transfers)
@@ -846,7 +844,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
 
 
-async def test_ten_thousand_requests_that_are_given_up_leave_nothing_behind(
+async def test_ten_thousand_cancelled_requests_leave_nothing_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.05)
@@ -877,11 +875,11 @@ async def test_ten_thousand_requests_that_are_given_up_leave_nothing_behind(
     assert descriptors() == before
 
 
-async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_client_comes_back(tmp_path: Path) -> None:
+async def test_a_transfer_that_lost_its_sources_resumes_when_a_client_comes_back(tmp_path: Path) -> None:
     source = FakeRegistry(fails_at=5_000_000)
 
     class Lost:
-        """No other source goes on, so what came is kept for whoever brings one."""
+        """No other source continues, so the transfer keeps its bytes for the next request."""
 
         async def resolve(self, request: Request) -> Descriptor:
             return await source.resolve(request)
@@ -911,7 +909,7 @@ async def test_a_transfer_that_lost_its_sources_goes_on_where_it_is_when_a_clien
 async def test_a_transfer_that_fails_after_a_write_is_not_continued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No descriptor was left for its readers; the next client got the beginning twice."""
+    """Without a descriptor for its readers, a continued transfer would send the beginning twice."""
 
     def full(_: int) -> int:
         monkeypatch.undo()
@@ -924,7 +922,9 @@ async def test_a_transfer_that_fails_after_a_write_is_not_continued(
         assert await here.read(source) == DATA
 
 
-async def test_what_is_to_be_verified_is_given_again_when_a_window_has_passed_its_beginning(tmp_path: Path) -> None:
+async def test_a_blob_that_needs_verification_is_fetched_again_when_a_window_has_dropped_its_beginning(
+    tmp_path: Path,
+) -> None:
     data = random.Random(1).randbytes(70_000_000)
     request = BLOB.by_digest(Digest.of(data))
     source = FakeRegistry(data, len(data))
@@ -939,7 +939,7 @@ async def test_what_is_to_be_verified_is_given_again_when_a_window_has_passed_it
 
 
 async def test_a_reader_that_stands_still_does_not_hold_up_one_that_is_ahead_of_the_window(tmp_path, monkeypatch):
-    """As the client of a relay is, when the transfer for a follower replaces it."""
+    """This happens to the client of a relay when a follower's transfer replaces that."""
     source, rest = FakeRegistry(LARGE, len(LARGE)), range(5 * PUNCH_BYTES, len(LARGE))
     async with windows(tmp_path, monkeypatch) as here, aclosing((await here.open(source, LARGE_BLOB)).body):
         [(_, each)] = here.transfers
