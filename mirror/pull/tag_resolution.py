@@ -20,10 +20,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from mirror.core.content.signature_lookups import is_signature_lookup
+from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Tag
 from mirror.p2p.coordination.tag_lookups import Meaning
@@ -175,13 +177,15 @@ class Tags:
         """The registry's answer. If the tag has no last known image, the runtime does the retrying."""
         repository, outages = request.repository, self._outages
 
-        def send(*, alone: bool = True) -> asyncio.Task[Descriptor]:
+        def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
             key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
+            alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S  # no time for a leader
+            sent = request if is_first else replace(request, trace=RequestTrace())  # a pull counts as one miss
             verify = partial(self._verify, known=known, alone=alone)
-            return self._requests.send(key, lambda: (log_in or _as_client)(verify, request))
+            return self._requests.send(key, lambda: (log_in or _as_client)(verify, sent))
 
-        first = send(alone=outages.condition.wait_s(repository.registry) < WAIT_S)  # a leader would use up a short wait
+        first = send(is_first=True)
         authenticated = request.authorization is not None or log_in is not None
         kept = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
         ask = partial(outages.ask, repository, first, send, authenticated=authenticated, kept=kept)

@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from mirror.core.errors import SourceError
+from mirror.core.errors import OverQuotaError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, InvalidDigestError
+from mirror.p2p.coordination.leases import PATIENCE_S
 from mirror.p2p.coordination.messages import Claim, End, Follow, Given, Lead, Scope, Small, Wait
 from mirror.p2p.coordination.plan import TIMING, pause_s
 
@@ -92,10 +93,23 @@ class SharedTags:
             await asyncio.sleep(rest_s)
         return Meaning(await self._upstream.resolve(request))
 
+    async def _ask(self, request: Request) -> Descriptor:
+        """The leader's request. An unknown tag has no image to fall back on, so a short backoff is waited out."""
+        now = asyncio.get_running_loop().time
+        begun_at = now()
+        while True:
+            try:
+                return await self._upstream.resolve(request)
+            except UnavailableError as error:
+                patience_s = PATIENCE_S if isinstance(error, OverQuotaError) else TIMING.out_of_order_s
+                if self._is_known(request) or not 0 < error.retry_s < begun_at + patience_s - now():
+                    raise
+                await asyncio.sleep(error.retry_s)
+
     async def _lead(self, request: Request, name: str) -> Descriptor:
         lease = self._claims.hold(Scope.ZONE, name, 0)
         try:
-            descriptor = await self._upstream.resolve(request)
+            descriptor = await self._ask(request)
         except SourceError:
             lease.end(End.REFUSED)  # unlike CLOSED, this makes coordinators of every release let each node ask
             raise

@@ -13,6 +13,7 @@ from mirror.p2p.cluster.rendezvous import Place, Roster
 from tests.integration.agents import Agent, start_agents
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lab.process import run
+from tests.waiting import until
 
 MEGABYTE = 1_000_000
 NODES = 5
@@ -124,6 +125,16 @@ async def test_a_failing_registry_gets_few_requests_during_the_backoff_and_is_us
             assert 1 <= len(asked) <= 3, "few requests during the backoff"
     assert herd.copies(image) <= 1.05
     assert herd.copies(image, "containerd") == 0, "the runtimes were held until it answered"
+
+
+@pytest.mark.parametrize("herd", [None], indirect=True, ids=["public"])
+async def test_a_429_on_a_layer_is_a_short_pause_and_costs_no_copy(herd: Herd) -> None:
+    image = await herd.registry.publish("lib/app:v1", [5 * MEGABYTE])
+    async with asyncio.TaskGroup() as tasks:
+        with herd.registry.refusing(429, {}, only=f"GET .*/blobs/{next(iter(image.layers()))}"):
+            tasks.create_task(herd.pull(image))
+            await until(lambda: any(each.status == 429 for each in herd.registry.exchanges))
+    assert herd.copies(image) <= 1.05
 
 
 @pytest.mark.parametrize("herd", [ALICE], indirect=True, ids=["bearer"])

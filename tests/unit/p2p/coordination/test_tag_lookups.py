@@ -145,6 +145,15 @@ def test_the_failures_of_other_nodes_decide_nothing(failure, is_known) -> None:
     play(Registry(failure=failure), scene)
 
 
+def test_the_leader_waits_out_a_short_backoff_for_an_unknown_tag_and_shares_the_answer() -> None:
+    async def scene(zone: Zone) -> None:
+        asyncio.get_running_loop().call_later(3, setattr, zone.registry, "failure", None)
+        answers = await asyncio.gather(*(zone.ask(name) for name in NAMES))
+        assert ({answer for answer, _ in answers}, len(zone.registry.asked)) == ({MEANT}, 2)
+
+    play(Registry(failure=OverQuotaError("429", 4)), scene)
+
+
 def test_another_node_asks_if_the_leader_does_not_renew() -> None:
     async def scene(zone: Zone) -> None:
         leading = asyncio.create_task(zone.ask("node00"))
