@@ -79,14 +79,16 @@ class ResumingBody:
         self._position, self._stop = positions.start, positions.stop
         self._resumes_left = RESUMES_MAX
         self._piece: Piece | None = None  # the one that the consumer is taking
-        self._silence = (self._position, 0.0)  # where the bytes stand, and for how long
+        self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
         self._replacing: asyncio.Task[None] | None = None
         self._replacement: Content | None = None
-        self._no_replacement = ""  # why the search for one has ended
+        self._no_replacement = ""  # why the search for a replacement has ended
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be wrong."""
+        """Yield the bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be
+        wrong.
+        """
         while True:
             current, rest = self._current, None
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
@@ -144,7 +146,7 @@ class ResumingBody:
         self._note_origins()
 
     def _fits(self, rest: Content) -> bool:
-        """Whether a response starts where the consumer stands, or behind pieces that the consumer has."""
+        """Whether a response starts at the consumer's position, or after pieces that the consumer already has."""
         latest = max(self._position, self._request.gaps.come if self._request.gaps else 0)
         positions = rest.positions or range(0)
         return self._position <= positions.start <= latest and positions.stop == self._stop
@@ -245,7 +247,7 @@ class ResumingBody:
             self._checking = None
 
     async def _replace(self) -> None:
-        """Look for another source beside a silent registry, then close the silent connection, which wakes the loop."""
+        """Open another source while the registry is silent. Then close the silent connection, which wakes the loop."""
         log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
         self._current.unshared()  # another node may reach the registry, and lead
         try:
@@ -268,7 +270,9 @@ class ResumingBody:
             await unused.body.aclose()
 
     def _note_origins(self) -> None:
-        """Wrong bytes may come from any source of the blob, and a source that resumes gains origins as it goes."""
+        """Record the current source's origins and relays. Any of them may have sent wrong bytes, and a resume adds
+        more.
+        """
         content, current = self._content, self._current
         if current.givers is not content.givers:
             content.givers += [name for name in current.givers if name not in content.givers]

@@ -68,7 +68,7 @@ class RuntimeCopy:
         return any(position in file.matched for file in self._files)
 
     async def piece(self, start: int, stop: int) -> FilePiece | None:
-        """The bytes from `start` on, at most up to `stop`; None if the copy lacks the first of them."""
+        """Return the bytes from `start` on, at most up to `stop`, or None if the copy lacks the first of them."""
         for file in self._files:
             if start in (matched := file.matched) and await finished(in_thread_or_here(file.is_intact)):
                 return FilePiece(file.descriptor, start, min(stop, matched.stop) - start, file.has_size)
@@ -122,7 +122,9 @@ class _File:
         return True
 
     def is_intact(self) -> bool:
-        """containerd only appends, or truncates to nothing. The tail shows that, also after the file grew again."""
+        """Check the tail for truncation. containerd only appends or empties the file, so this works even after it has
+        regrown.
+        """
         position, tail = self.tail
         with suppress(OSError):
             if os.pread(self.descriptor, len(tail), position) == tail:
@@ -131,7 +133,7 @@ class _File:
         return False
 
     def has_size(self) -> bool:
-        """The quick check for truncation while a piece is being sent. It does not read the disk."""
+        """Check the size for truncation while a piece is being sent. This does not read the disk."""
         stop = self.matched.stop
         with suppress(OSError):
             if 0 < stop <= os.fstat(self.descriptor).st_size:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 FILES_MAX: Final = 256
-"""Objects in the spool at the same time; each has two descriptors."""
+"""The maximum number of files in the spool. Each has two descriptors."""
 PUNCH_BYTES: Final = 8 * 1024 * 1024
 WINDOW_BYTES: Final = 128 * 1024 * 1024
 """How much of a blob a window holds at a time."""
@@ -45,7 +45,7 @@ RESERVED_BYTES: Final = 8 * 1024 * 1024
 """Disk blocks are allocated in steps of this size. ext4 would allocate them for each page, which takes half of the CPU
 of writing. Steps of 4 to 16 MiB do equally well."""
 WINDOW_BYTES_MIN: Final = 4 * PUNCH_BYTES
-"""The least that a window needs, to be written at one end while it is read and punched at the other."""
+"""The minimum size of a window, which is written at one end while it is read and punched at the other."""
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 MEMORY_FILE_BYTES: Final = 16 * 1024 * 1024
 """The limits for all files in memory, and for each. Further windows get half as much as the first, which still spans
@@ -72,14 +72,15 @@ class Spool:
         self, directory: Path, bytes_max: int, guard: DiskGuard | None = None, free_share: float = FREE_SHARE_MIN
     ) -> None:
         self.reclaim: Callable[[], Awaitable[None]] | None = None
-        """Closes the files that nobody needs any more; called when space is short."""
+        """Called when space is short, to close the files that are no longer needed."""
         self.window_bytes = min(WINDOW_BYTES, max(bytes_max // 8, WINDOW_BYTES_MIN))
         self._directory = directory
         self._guard = guard or DiskGuard()
         self._free_share = free_share
         self._bytes_max = bytes_max
-        self._spare_bytes = max(bytes_max // 16, WINDOW_BYTES_MIN)  # no file grows into these: they are for new blobs
-        self._limit = bytes_max  # less when the disk has less
+        # reserved for new blobs: no file grows into this space
+        self._spare_bytes = max(bytes_max // 16, WINDOW_BYTES_MIN)
+        self._limit = bytes_max  # lower if the disk has less free space
         self._used = 0
         self._files: set[SpoolFile] = set()
         self._measuring = asyncio.Lock()
@@ -92,7 +93,7 @@ class Spool:
             await self.reclaim()
 
     def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
-        """A file for a blob of `size` bytes; None when the spool is full.
+        """Return a file for a blob of `size` bytes, or None if the spool is full.
 
         A `whole` file has space for all of the blob from the start. It may take half of the free space.
         """
@@ -102,13 +103,13 @@ class Spool:
         return self._add(SpoolFile(self, size if whole else room, digest if verify else None, size))
 
     def take_window(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """The smallest file for a blob that the runtime stores too; None when disk and memory are full."""
+        """Return the smallest file for a blob that the runtime stores too, or None if disk and memory are full."""
         if (file := self.take_memory(digest, size, verify=verify)) or self.room_for(WINDOW_BYTES_MIN) is None:
             return file
         return self._add(SpoolFile(self, min(size, WINDOW_BYTES_MIN), digest if verify else None, size))
 
     def take_memory(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """A file in memory, which is a window if the blob exceeds `MEMORY_FILE_BYTES`; None at the limit."""
+        """Return a file in memory, or None at the limit. It is a window if the blob exceeds `MEMORY_FILE_BYTES`."""
         if self._bytes_max < size <= MEMORY_FILE_BYTES:  # the operator allows no copy of this size
             return None
         window = MEMORY_FILE_BYTES if self._in_memory < MEMORY_FILE_BYTES else MEMORY_FILE_BYTES // 2
@@ -123,7 +124,7 @@ class Spool:
         return fits and _memfd_create is not None
 
     def room_for(self, size: int) -> int | None:
-        """How many bytes of a blob a new file could hold at first; None when the spool is full."""
+        """Return how many bytes of a blob a new file could hold at first, or None if the spool is full."""
         share = max(self._free // 3, WINDOW_BYTES_MIN)
         room = size if size <= share else min(self.window_bytes, share)
         return None if len(self._files) >= FILES_MAX or room > self._free else room
@@ -141,11 +142,11 @@ class Spool:
         return True
 
     def give_back(self, room: int) -> None:
-        """A file no longer needs so many bytes."""
+        """Release space that a file no longer needs."""
         self._used -= room
 
     def remove(self, file: SpoolFile) -> None:
-        """A file is closed."""
+        """Release the space of a closed file."""
         self._files.discard(file)
         self.give_back(0 if file.in_memory else file.room)
 
@@ -163,7 +164,7 @@ class Spool:
         return self._limit - self._used
 
     async def _measure(self) -> None:
-        """Lower the limit to what the guard allows. A write that fails would waste the bytes that are on their way."""
+        """Lower the limit to what the disk guard allows. A write that fails would waste the bytes in flight."""
         clock = asyncio.get_running_loop().time
         async with self._measuring:
             if clock() - self._measured_at < MEASURE_S:
@@ -176,7 +177,7 @@ class Spool:
                 _log.warning("cannot write to the spool, so memory is used: spool_dir %s: %s", self._directory, reason)
 
     def _free_on_disk(self) -> tuple[int, str]:
-        """The bytes that may be written, and why there are no more."""
+        """Return how many bytes may be written, and the reason for that limit."""
         try:
             self.make().close()
             disk = Disk.of(self._directory)
@@ -186,7 +187,7 @@ class Spool:
         return (max(0, available.bytes), reason) if available.inodes > 0 else (0, "too few inodes")
 
     def make(self) -> FileIO:
-        """A new file; blocks. Raises `OSError`."""
+        """Create a file. This blocks. Raises `OSError`."""
         try:
             return tempfile.TemporaryFile(dir=self._directory, buffering=0)
         except FileNotFoundError:
@@ -222,7 +223,7 @@ class SpoolFile:
         self._spool = spool
         self._digest = digest
         self._file = IncomingFile(_make_in_memory if in_memory else spool.make, digest, self._reserve)
-        self._reserved = 0  # of which blocks of RESERVED_BYTES, as bits: pieces come in any order
+        self._reserved = 0  # a bit for each allocated block of RESERVED_BYTES, because pieces arrive in any order
         self._punched = self._skipped = 0
         self._ended = False
 
@@ -233,12 +234,12 @@ class SpoolFile:
 
     @property
     def written(self) -> int:
-        """How many bytes are there; see `mirror.core.content.incoming_file`."""
+        """The number of valid bytes before the first gap. See `mirror.core.content.incoming_file`."""
         return self._file.written
 
     @property
     def held(self) -> int:
-        """How many bytes it has on disk, at least."""
+        """A lower bound for the bytes that the file has on disk."""
         return 0 if self.in_memory else self.written - self._punched - self._skipped
 
     @property
@@ -247,7 +248,7 @@ class SpoolFile:
         return MEMORY_PUNCH_BYTES if self.in_memory else PUNCH_BYTES
 
     async def grow(self) -> bool:
-        """Reserve more space, so that the first byte can stay. False when the spool has none to spare."""
+        """Reserve more space, so that the first byte can stay. Returns False if the spool has none to spare."""
         more = min(PUNCH_BYTES, self.size - self.room)
         if more <= 0 or self._punched or not await self._spool.lend(more, self.size):
             return False
@@ -255,7 +256,10 @@ class SpoolFile:
         return True
 
     async def spill(self, reader: int) -> bool:
-        """The same for a window whose runtime has stopped. A file in memory moves to disk, and so does its `reader`."""
+        """Reserve more space for a window whose runtime has stopped. Returns False if the spool has none to spare.
+
+        A file in memory moves to disk, and so does the descriptor `reader`.
+        """
         more = WINDOW_BYTES_MIN if self.in_memory else PUNCH_BYTES
         if not await self._spool.lend(more, more):
             return False
@@ -271,7 +275,7 @@ class SpoolFile:
         return not self.in_memory
 
     def shrink(self, needed: int) -> None:
-        """Return the space that a window does not need; `needed` bytes have to fit now."""
+        """Release the space that a window does not need. `needed` bytes have to fit now."""
         if self.in_memory:
             self.room = min(self.room, self.size - self._punched)
             return
@@ -280,7 +284,7 @@ class SpoolFile:
         self.room = room
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
-        """Add bytes; False when the disk does not take them."""
+        """Append bytes. Returns False if the write fails."""
         try:
             await in_thread(self._file.write, chunks)
         except OSError as error:
@@ -289,24 +293,24 @@ class SpoolFile:
         return True
 
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Add what comes on a connection; see `mirror.stores.Ingest`."""
+        """Append the bytes that have arrived on a connection. See `mirror.stores.Ingest`."""
         return await in_thread(self._file.write_from, connection, wanted)
 
     def take_from(self, connection: socket.socket, wanted: int) -> int:
-        """The same in the caller's thread."""
+        """Append bytes as `write_from` does, but in the caller's thread."""
         return self._file.write_from(connection, wanted)
 
     def skip(self, position: int) -> None:
-        """Start at `position`: the only reader has the bytes before it."""
+        """Start at `position`, because the only reader already has the bytes before it."""
         self._file.skip(position)
         self._skipped = position
 
     async def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes beyond what is written; see `mirror.stores.Ingest`."""
+        """Write bytes after a gap. See `mirror.stores.Ingest`."""
         await in_thread(self._file.put, chunk, position)
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
-        """The same with what comes on a connection."""
+        """Write the bytes that have arrived on a connection after a gap, and return their number."""
         return await in_thread(self._file.put_from, connection, wanted, position)
 
     async def extend(self, stop: int) -> bool:
@@ -322,23 +326,23 @@ class SpoolFile:
         return True
 
     def reader(self) -> int:
-        """A descriptor on what was written, the caller's to close; after the first `write`."""
+        """Return a new descriptor for reading, which the caller closes. Call this only after the first write."""
         return self._file.reader()
 
     async def punch(self, start: int, stop: int) -> bool:
-        """Free the space of bytes that no reader needs; False when this filesystem cannot."""
+        """Free the space of bytes that no reader needs. Returns False if this filesystem cannot."""
         assert stop % self.block_bytes == 0, "a part of a folio must not be punched"
         # Some kernels fill a hole in memory when a late reader touches it.
         return await in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop)
 
     async def commit(self) -> bool:
-        """Say whether it is kept (never). Raises `CorruptError` when the bytes were hashed and are wrong."""
+        """Verify a hashed file, or raise `CorruptError`. Returns False, because the spool never keeps a blob."""
         if self._digest is not None and await in_thread_or_here(self._file.finish) != self._digest.hex:
             raise CorruptError(f"the bytes are not {self._digest}")
         return False
 
     async def abort(self) -> None:
-        """Free the space; closing a large file takes up to 0.1 s, so that is for a thread as well."""
+        """Close the file and free its space. Closing a large file takes up to 0.1 s, so a thread does it."""
         if not self._ended:
             self._ended = True
             try:
@@ -357,7 +361,9 @@ class SpoolFile:
                 self._reserved |= 1 << block
 
     def _move_to_disk(self, reader: int, room: int) -> None:
-        """The descriptors keep their numbers, so pieces that are being sent stay valid."""
+        """Copy a file in memory to disk. The descriptors keep their numbers, so pieces that are being sent stay
+        valid.
+        """
         with self._file.held() as file, self._spool.make() as disk:
             if file is not None:
                 position = self._punched
