@@ -16,7 +16,6 @@ import argparse
 import asyncio
 import json
 import sys
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import count
 from types import SimpleNamespace
@@ -82,15 +81,15 @@ class Scene:
         await process.listening(machine.address, 5000)
         return f"http://{machine.address}:5000"
 
-    async def start_nodes(self, url: str, agents: int) -> None:
-        """Start a node without an agent and some with one. All use the registry at `url`, and pull a tiny image."""
-        self.direct, *nodes = await self.lab.add_nodes(1 + agents)
-        for node in (self.direct, *nodes):
+    async def start_nodes(self, url: str, agents: int, direct: int = 1) -> None:
+        """Start `direct` nodes without an agent, and others with one. All pull a tiny image from `url`."""
+        self.direct, nodes = await self.lab.add_nodes(direct), await self.lab.add_nodes(agents)
+        for node in (*self.direct, *nodes):
             node.add_registry(self.registry.name, url)
         registry = SimpleNamespace(name=self.registry.name, url=url)
         self.agents = await start_agents(nodes, registry, code=code_of(self.options.commit))
         warm = await self.publish(0.01)
-        await asyncio.gather(asyncio.sleep(YOUNG_S), *(node.pull(warm.name) for node in (self.direct, *nodes)))
+        await asyncio.gather(asyncio.sleep(YOUNG_S), *(node.pull(warm.name) for node in (*self.direct, *nodes)))
 
     async def publish(self, megabytes: float) -> Image:
         return await self.registry.publish(f"lib/app{next(self._numbers)}:v1", [int(megabytes * MB)])
@@ -100,18 +99,16 @@ class Scene:
             await holder.node.pull(image.name)
         await all_see(self.agents, image.layers(), *(holder.node.name for holder in holders))
 
-    async def compare(self, direct: Image, *mirrored: Image, after=None) -> Result:
-        """Pull directly, and then on the first agent's node, once `after` has returned. The slowest of those counts."""
-        direct_s = await self.direct.pull(direct.name, timeout_s=PULL_S_MAX)
+    async def compare(self, direct: Image, *mirrored: Image) -> Result:
+        """Pull directly, and then on the first agent's node. The slowest of the `mirrored` images counts."""
+        direct_s = await self.direct[0].pull(direct.name, timeout_s=PULL_S_MAX)
         before = await self.sent_bytes()
-        if after is not None:
-            await after()
         mirror_s = max([await timed_pull(self.agents[0].node, image) for image in mirrored])
         return Result(direct_s, mirror_s, (await self.sent_bytes() - before) / sum(each.size() for each in mirrored))
 
-    async def compare_new_images(self, megabytes: int, after=None) -> Result:
+    async def compare_new_images(self, megabytes: int) -> Result:
         """Each side gets its own image, so that no cache has seen it."""
-        return await self.compare(await self.publish(megabytes), await self.publish(megabytes), after=after)
+        return await self.compare(await self.publish(megabytes), await self.publish(megabytes))
 
     async def sent_bytes(self) -> int:
         [link] = json.loads(await self.storage.run("ip", "-json", "-statistics", "link", "show", "eth0"))
@@ -186,22 +183,21 @@ async def busy_node(scene: Scene) -> Result:
 
 
 async def busy_leader(scene: Scene) -> Result:
-    """an idle node follows a busy one"""
-    await scene.start_nodes(await scene.start_registry(), 2)
-    image, busy = await scene.publish(250), scene.agents[1]
-    async with AsyncExitStack() as stack:
-        stack.enter_context(cpu_share(busy.process.pid, scene.options.cpu))
-        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+    """an idle node follows a busy one (slower of both)"""
+    await scene.start_nodes(await scene.start_registry(), 2, direct=2)
+    image, (idle, busy) = await scene.publish(250), scene.agents
+    # Two nodes share this machine's cores, so the baseline needs two as well.
+    direct_s = max(await asyncio.gather(*(timed_pull(node, image) for node in scene.direct)))
+    before = await scene.sent_bytes()
 
-        async def start_leader() -> None:
-            async def is_downloading() -> bool:
-                return await scene.sent_bytes() > before + MB
+    async def is_downloading() -> bool:
+        return await scene.sent_bytes() > before + MB
 
-            before = await scene.sent_bytes()
-            tasks.create_task(timed_pull(busy.node, image))
-            await until(is_downloading)
-
-        return await scene.compare(image, image, after=start_leader)
+    with cpu_share(busy.process.pid, scene.options.cpu):
+        leading = asyncio.create_task(timed_pull(busy.node, image))
+        await until(is_downloading)
+        mirror_s = max(await timed_pull(idle.node, image), await leading)
+    return Result(direct_s, mirror_s, (await scene.sent_bytes() - before) / image.size())
 
 
 async def healthy_peer(scene: Scene) -> Result:

@@ -326,10 +326,11 @@ class _Driver:
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
         self._progress_at, self._rest = now + PROGRESS_S, range(position, stop)
-        if self._is_from_registry:
-            await self._check_cpu(position, stop, now)
         lease = self.leases.get(Scope.CLUSTER)
-        return await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
+        rest = await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
+        if rest is None and self._is_from_registry:  # following a peer takes less CPU, so that is tried first
+            await self._check_cpu(position, stop, now)
+        return rest
 
     async def _check_cpu(self, position: int, stop: int, now: float) -> None:
         """Raise `NoSourceLeftError` if the runtime is to download the rest itself."""
