@@ -156,10 +156,11 @@ extraVolumeMounts: []
 maxUnavailable: 1
 
 # The agent's resources, which are enough for 2,000 nodes (docs/internals/benchmarks.md). Memory usage also shows
-# page cache for the layers it serves, which the kernel reclaims under pressure.
+# page cache for the layers it serves, which the kernel reclaims under pressure. On a node whose pods use all of its
+# CPU, the agent gets only its request. With less than 100m, pulls there are slower than without the mirror.
 resources:
   requests:
-    cpu: 50m
+    cpu: 100m
     memory: 128Mi
   limits:
     memory: 512Mi

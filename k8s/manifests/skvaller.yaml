@@ -266,7 +266,7 @@ spec:
             limits:
               memory: 512Mi
             requests:
-              cpu: 50m
+              cpu: 100m
               memory: 128Mi
           securityContext:
             runAsUser: 0

@@ -100,7 +100,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=8)
     parser.add_argument("--images", type=int, default=10)
-    parser.add_argument("--cpu", type=float, default=0.05, help="each agent's share of a core")
+    parser.add_argument("--cpu", type=float, default=0.1, help="each agent's share of a core")
     parser.add_argument("--code", type=Path, default=ROOT, help="a checkout whose agents to run")
     parser.add_argument("--logs", type=Path, help="a directory for the agents' logs")
     sys.exit(not asyncio.run(main(parser.parse_args())))
