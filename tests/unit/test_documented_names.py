@@ -16,6 +16,7 @@ import pytest
 
 from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
+from tests import values_page
 from tests.commands_page import PAGE as COMMANDS_PAGE
 from tests.commands_page import commands, table
 from tests.exported import exported
@@ -127,6 +128,12 @@ def test_every_module_and_every_environment_of_tox_exists(page: Path) -> None:
 
 def test_the_page_of_commands_has_every_command_with_its_flags() -> None:
     assert table() in COMMANDS_PAGE.read_text(), "run `python -m tests.commands_page`"
+
+
+def test_the_page_of_values_has_every_value_of_the_chart() -> None:
+    assert values_page.table() in values_page.PAGE.read_text(), "run `python -m tests.values_page`"
+    ports = {f"ports.{name}" for name in DEFAULTS["ports"]}  # they share one row
+    assert leaves(DEFAULTS) <= set(re.findall(r"^\| `(\S+)`", values_page.table(), re.MULTILINE)) | ports
 
 
 def test_every_port_is_in_the_list_of_ports() -> None:
