@@ -196,6 +196,15 @@ class Registries:
         taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
         return not self._is_protected(name) and _host(mirror) in {_host(each) for each in taken.mirrors}
 
+    def runtime_has_route(self, name: str) -> bool:
+        """Whether the runtime can download as the agent does. A rule may add hosts or credentials that it lacks."""
+        taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
+        known = {_host(each) for each in (*taken.mirrors, taken.itself or usual_endpoint(name))}
+        return all(
+            _host(each) in known and not (each.headers or each.client_certificates or each.ca_files or each.skip_verify)
+            for each in self._configured.get(name, ())
+        )
+
     def is_cache(self, name: str, endpoint: Endpoint) -> bool:
         """Whether an endpoint is on another host than the registry, and neither of the two is protected."""
         host = _host(endpoint)

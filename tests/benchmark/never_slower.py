@@ -37,7 +37,7 @@ daemon off; master_process off; user root; pid {home}/pid; events {{}}
 http {{
   access_log off; sendfile on; proxy_temp_path {home}/temporary; proxy_max_temp_file_size {buffered};
   proxy_cache_path {home}/cache keys_zone=blobs:1m use_temp_path=off;
-  map $connection $tenth_is_slow {{ "~9$" 50k; default 15m; }}
+  map $connection:$http_range $tenth_is_slow {{ "~9:bytes=[1-9]" 50k; default 15m; }}
   server {{ listen 5000; {blobs} location / {{ proxy_pass {behind}; {rules} }} }}
 }}
 """
@@ -87,7 +87,8 @@ class Scene:
         for node in (*self.direct, *nodes):
             node.add_registry(self.registry.name, url)
         registry = SimpleNamespace(name=self.registry.name, url=url)
-        self.agents = await start_agents(nodes, registry, code=code_of(self.options.commit))
+        hosts = ("--registries-dir", self.direct[0].certs_d)  # shows the agents that containerd has the same route
+        self.agents = await start_agents(nodes, registry, extra=hosts, code=code_of(self.options.commit))
         warm = await self.publish(0.01)
         await asyncio.gather(asyncio.sleep(YOUNG_S), *(node.pull(warm.name) for node in (*self.direct, *nodes)))
 
@@ -147,6 +148,7 @@ async def cold_cache(scene: Scene) -> Result:
 
 async def slow_connection(scene: Scene) -> Result:
     """one connection in ten is throttled"""
+    # A download always starts on a good connection. Otherwise the direct pull would sometimes never end.
     storage = await scene.start_registry()
     blob_store = await scene.add_nginx(storage, "limit_rate $tenth_is_slow;")
     redirect = f"location ~ /blobs/sha256 {{ return 307 {blob_store}$request_uri; }}"

@@ -36,5 +36,5 @@ def test_the_first_charts_values_render_like_todays_and_keep_what_the_user_set(t
     shutil.copy(FIRST_VALUES, chart / "values.yaml")
     own = "--set=push.enabled=true,prefetch.diskPercentMax=0,hosts.certsDir=/etc/hosts.d"
     reused = helm("template", "skvaller", chart, "--namespace", "skvaller", "--kube-version", KUBE_VERSION, own)
-    assert reused == render(own, "--set=affinity=null")
+    assert reused == render(own, "--set=affinity=null,resources.requests.cpu=50m")  # Helm keeps both old defaults
     assert "prefetch_disk_percent_max = 0" in reused

@@ -50,7 +50,7 @@ class DirectDownloads:
     """The blobs that this agent has left to its runtime.
 
     Each blob is left only once. If the runtime cannot reach the registry, its next attempt goes through the agent.
-    `has_registry` is false for a name that has no working registry behind it, such as that of pushed images.
+    `has_registry` says whether the runtime has a working registry of its own for a name. It has none for pushed images.
     """
 
     def __init__(self, claims: Claims, has_registry: Callable[[str], bool]) -> None:
@@ -76,7 +76,7 @@ class DirectDownloads:
         name, roster = object_name(request.repository.registry, request.digest), self._claims.roster()
         for scope in Scope if roster.zoned else [Scope.CLUSTER]:
             claim = Claim(scope, name, slow=roster.me.name, trial=True, limited=True)
-            if await self._claims.claim(claim) != Lead(escape=True):
+            if await self._claims.claim(claim) != Lead():  # an escape means that no coordinator answered
                 return False
         self.leave(request)
         return True

@@ -297,7 +297,7 @@ class _Object:
         if member != self.tried_by and now - self.tried_at < TRIAL_S:
             return Closed(TRIAL_S, registry=False)
         self.tried_by, self.tried_at = member, now
-        return Lead(escape=True)
+        return Lead()
 
     def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
         """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`)."""
@@ -305,7 +305,7 @@ class _Object:
         if is_followed or self.limited - {member} or now - self.direct_at < TRIAL_S:
             return Closed(TRIAL_S, registry=False)
         self.direct_at = now
-        return Lead(escape=True)
+        return Lead()
 
     def overtake(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Wait:
         """Grant the lease to the first member that leaves a slow uploader. `lease` is that of a running download."""

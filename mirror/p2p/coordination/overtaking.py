@@ -278,7 +278,7 @@ class Overtaking:
             case Follow(leader):
                 await self._try_peers([*filter(None, [routes.index.member(leader)])], download)
                 return
-            case Closed():
+            case Closed() | Lead(escape=True):  # refused, or no coordinator answered
                 return
         if not await self._is_registry_faster(download, factor) or download.has_recovered():
             return

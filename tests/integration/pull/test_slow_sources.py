@@ -31,7 +31,7 @@ async def test_two_nodes_leave_the_only_holder_and_share_one_copy_from_the_regis
 @pytest.mark.skipif(not can_limit("cpu"), reason="needs the cpu controller of cgroups")
 async def test_an_agent_that_is_short_of_cpu_leaves_a_layer_to_containerd_and_says_so(lab):
     registry, nodes = await lab.add_registry(), await lab.add_nodes(1)
-    [agent] = await start_agents(nodes, registry)
+    [agent] = await start_agents(nodes, registry, extra=("--registries-dir", nodes[0].certs_d))
     image = await registry.publish("lib/app:v1", [300 * MB])
     with cpu_share(agent.process.pid, 0.03):
         await agent.node.pull(image.name, timeout_s=PULL_S_MAX)

@@ -13,7 +13,7 @@ from mirror.core.content.source import read_chunks
 from mirror.core.cpu import CpuWatch, Limits, Usage
 from mirror.core.errors import NoSourceLeftError, NotFoundError, RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import object_name
-from mirror.p2p.coordination import Herd, Holders, overtaking
+from mirror.p2p.coordination import Claims, Herd, Holders, overtaking
 from mirror.p2p.coordination.direct_download import REFUSED_S
 from mirror.p2p.coordination.leases import TRIAL_S, Leases
 from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
@@ -176,6 +176,20 @@ async def test_the_registry_is_not_asked_during_its_rate_limit():
     assert not scene.registry.opened
 
 
+@pytest.mark.parametrize("is_short", [False, True])
+@simulated
+async def test_a_download_stays_when_no_coordinator_answers(is_short, monkeypatch):
+    async def unanswered(_claims, _claim):
+        return Lead(escape=True)
+
+    monkeypatch.setattr(Claims, "claim", unanswered)
+    scene = Scene(FakeRegistry())
+    scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
+    if is_short:
+        starve(scene.pace.cpu)
+    assert not await scene.moves(BRISK)
+
+
 @simulated
 async def test_a_holder_that_recovers_during_the_sample_is_kept():
     def recover(stream):
@@ -311,9 +325,9 @@ def test_one_node_at_a_time_samples_the_registry_and_the_others_are_referred_to_
     leases, trial = coordinator(), Claim(*IT, slow="ann", trial=True)
     leases.answer("ann", Renewal(*IT, 100), 0)
     leases.answer("ann", Release(*IT, End.DONE), 0)
-    assert leases.answer("bob", trial, 1) == Lead(escape=True)
+    assert leases.answer("bob", trial, 1) == Lead()
     assert isinstance(leases.answer("cyd", trial, TRIAL_S), Closed)
-    assert leases.answer("cyd", trial, TRIAL_S + 1) == Lead(escape=True)
+    assert leases.answer("cyd", trial, TRIAL_S + 1) == Lead()
     assert leases.answer("cyd", Claim(*IT, slow="ann"), TRIAL_S + 1) == Lead()
     assert leases.answer("bob", trial, TRIAL_S + 2) == Follow("cyd")
 
@@ -331,4 +345,4 @@ def test_at_most_one_node_leaves_a_blob_to_its_runtime_and_none_if_several_are_l
     for name in limited:
         leases.answer(name, Claim(*IT, limited=True), 0)
     answers = {name: leases.answer(name, Claim(*IT, slow=name, trial=True), 1) for name in ("ann", "bob")}
-    assert [name for name, answer in answers.items() if answer == Lead(escape=True)] == allowed
+    assert [name for name, answer in answers.items() if answer == Lead()] == allowed
