@@ -210,12 +210,6 @@ def test_the_pods_get_no_api_permission_unless_a_value_needs_it() -> None:
     assert tokens("--set=startupTaint=key") == {"taint"}
 
 
-def test_a_percentage_may_have_a_percent_sign() -> None:
-    values = "--set=prefetch.diskPercentMax=60%,prefetch.joinPercent=80%,containerd.imageGcPercent=70%"
-    assert render(values) == render(values.replace("%", ""))
-    assert environment(values)["SKVALLER_KUBELET_IMAGE_GC_PERCENT"] == "70"
-
-
 def test_the_first_rule_restarts_no_pod() -> None:
     assert objects('--set=config=registries."docker.io".refused = "keep"')["DaemonSet"] == objects()["DaemonSet"]
 

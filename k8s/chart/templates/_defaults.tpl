@@ -28,10 +28,6 @@ dashboards: {annotations: {}}
 
 {{- define "skvaller.defaults" -}}
 {{- include "skvaller.addMissing" (list .Values (include "skvaller.addedValues" . | fromYaml)) }}
-{{- /* A percentage may be written as 80 or as 80%. The templates get the number. */}}
-{{- range $key, $values := dict "imageGcPercent" .Values.containerd "diskPercentMax" .Values.prefetch "joinPercent" .Values.prefetch }}
-{{- $_ := set $values $key (index $values $key | toString | trimSuffix "%" | int) }}
-{{- end }}
 {{- end }}
 
 {{/* Adds the keys of the second map that the first lacks. Sprig's merge would also replace false, 0 and "". */}}
