@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.disk import FreeMin, Share
 from mirror.core.oci import InvalidReferenceError, image_name
@@ -25,6 +25,10 @@ ROUTER_PORT: Final = 29993
 """The default port for gossip requests, and so that of a seed without a port."""
 QUOTED_CHARACTERS_MAX: Final = 100
 _HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
+
+
+class Default(int):
+    """The default of a numeric setting whose meaning changes when the operator sets it, even to the same number."""
 
 
 def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSING, factory: Any = MISSING) -> Any:
@@ -185,14 +189,6 @@ def read_count(text: str) -> int:
     if not (text.isascii() and text.isdecimal()) or not 0 < int(text) < 100_000:
         raise ValueError("a number, 1 to 99999")
     return int(text)
-
-
-def read_count_or_auto(text: str) -> int | Literal["auto"]:
-    """Parse a positive number, or `auto`."""
-    try:
-        return "auto" if text == "auto" else read_count(text)
-    except ValueError as error:
-        raise ValueError(f"{error}, or auto") from None
 
 
 def read_percent(text: str) -> int:

@@ -15,7 +15,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 CONNECTIONS_MAX: Final = 16
-"""The limit if the setting `registry_connections` is `auto`."""
+"""The default of the setting `registry_connections`."""
 SAMPLE_S: Final = 0.2
 SAMPLE_BYTES: Final = 512 * 1024
 """A rate is measured over at least this time, two requests' latency, and this many bytes on each connection."""

@@ -431,7 +431,7 @@ POLICY_KEYS: Final[Mapping[str, Key]] = {
         _read_flag,
         _FLAG,
         "Whether large layers are downloaded from this registry over several connections. Default: only if it "
-        "redirects to another server, if the runtime asks for ranges itself, or if registry_connections is a number.",
+        "redirects to another server, if the runtime asks for ranges itself, or if registry_connections is set.",
     ),
     "authorize": Key(
         _member_of(Authorize),

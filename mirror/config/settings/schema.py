@@ -28,7 +28,6 @@ _KINDS: Final[Mapping[Callable[[str], Any], Mapping[str, Any]]] = {
     options.read_optional_text: {"type": "string", "maxLength": 253},
     options.read_port: {"type": "integer", "minimum": 1, "maximum": 65535},
     options.read_count: {"type": "integer", "minimum": 1, "maximum": 99_999},
-    options.read_count_or_auto: {"anyOf": [{"type": "integer", "minimum": 1, "maximum": 99_999}, {"enum": ["auto"]}]},
     options.read_percent: {"anyOf": [{"type": "integer", "minimum": 0, "maximum": 100}, _PERCENT]},
     options.read_copies: {"type": "integer", "minimum": 0, "maximum": 100},
     options.read_seconds: {"anyOf": [{"type": "number", "minimum": 0, "maximum": 3600}, _DURATION]},

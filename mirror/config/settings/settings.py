@@ -12,7 +12,7 @@ import socket
 from dataclasses import Field, dataclass, fields
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.settings.registry_ports import RegistryPort, read_registry_ports
 from mirror.config.settings.registry_table import (
@@ -36,13 +36,13 @@ from mirror.core.options import (
     PAGE_SEEDS,
     ROUTER_PORT,
     Choice,
+    Default,
     SettingsError,
     option,
     quoted,
     read_address,
     read_copies,
     read_count,
-    read_count_or_auto,
     read_days,
     read_flag,
     read_free_min,
@@ -351,13 +351,13 @@ class Settings:
         'authorize, ...). In the file, use [registries."NAME"] tables. `skvaller schema` lists the keys.',
         factory=dict,
     )
-    registry_connections: int | Literal["auto"] = option(
-        read_count_or_auto,
+    registry_connections: int = option(
+        read_count,
         "The maximum number of connections over which this node downloads one large layer from a registry. The agent "
-        f"adds connections only while they make the download faster. `auto` uses up to {CONNECTIONS_MAX}, but only if "
-        "the registry redirects to another server or the runtime asks for ranges itself. A number applies to every "
+        "adds connections only while they make the download faster. By default it does so only if the registry "
+        "redirects to another server or the runtime asks for ranges itself. If you set a number, it applies to every "
         "registry whose rules do not set parallel_ranges = false, and 1 turns parallel ranges off.",
-        default="auto",
+        default=Default(CONNECTIONS_MAX),
     )
     registries_dir: Path = option(
         read_path,
@@ -573,6 +573,11 @@ class Settings:
         if self.peer_certificate is None or self.peer_key is None or self.peer_authority is None:
             return None
         return TlsFiles(self.peer_certificate, self.peer_key, self.peer_authority)
+
+    @property
+    def explicit_connections(self) -> int | None:
+        """`registry_connections` if the operator has set it, and otherwise None."""
+        return None if isinstance(self.registry_connections, Default) else self.registry_connections
 
     @property
     def first_address(self) -> str:

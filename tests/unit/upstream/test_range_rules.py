@@ -15,10 +15,10 @@ from tests.unit.push.agents import agents
 @pytest.mark.parametrize(
     ("rule", "connections", "headers", "is_split"),
     [
-        ("", "auto", {}, False),
-        ("", "auto", {"Range": "bytes=0-"}, True),
-        ("", "4", {}, True),
-        (",parallel_ranges=true", "auto", {}, True),
+        ("", None, {}, False),
+        ("", None, {"Range": "bytes=0-"}, True),
+        ("", "16", {}, True),
+        (",parallel_ranges=true", None, {}, True),
         (",parallel_ranges=false", "4", {"Range": "bytes=0-"}, False),
     ],
 )
@@ -31,7 +31,8 @@ async def test_a_registry_without_redirects_gets_ranges_only_on_request(
     path = registry.put(16_000_000, 1)
     async with await asyncio.start_server(registry.serve, HOST, 0) as server:
         rules = f"{NAME}=http://{HOST}:{server.sockets[0].getsockname()[1]}{rule}"
-        async with agents(tmp_path, registries=rules, registry_connections=connections) as [agent]:
+        flags = {"registry_connections": connections} if connections else {}
+        async with agents(tmp_path, registries=rules, **flags) as [agent]:
             url = f"http://{HOST}:{agent.settings.client_port}/v2/{REPOSITORY}/{path}?ns={NAME}"
             async with agent.session.get(url, headers=headers) as response:
                 is_right = await response.read() == registry.objects[path]
