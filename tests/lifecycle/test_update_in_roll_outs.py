@@ -23,7 +23,9 @@ START_S_MAX = 120
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    "release", [versions.RELEASED, versions.PREVIOUS, versions.V0_2, versions.V0_3], ids=lambda commit: commit[:7]
+    "release",
+    [versions.RELEASED, versions.PREVIOUS, versions.V0_2, versions.V0_3, versions.V0_4],
+    ids=lambda commit: commit[:7],
 )
 @pytest.mark.parametrize("way", ["chains", "pieces"])
 async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, release, lab, tmp_path, capsys):
