@@ -26,10 +26,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from mirror.core.content.signature_lookups import is_signature_lookup
 from mirror.core.content.trace import RequestTrace
-from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Tag
+from mirror.core.registry_state import State
 from mirror.p2p.coordination.tag_lookups import Meaning
 from mirror.pull.outages.detection import Outages, UnansweredError
+from mirror.pull.outages.token_servers import FRESH_S, TokenServers
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
 from mirror.pull.policy import Deleted, Refused, is_loopback
@@ -45,7 +47,6 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
     from mirror.p2p.cluster.keys import Known
     from mirror.pull.authorization import Authorization
-    from mirror.pull.outages.token_servers import TokenServers
     from mirror.pull.policy import Policy
 
     LogIn = Callable[[Callable[[Request], Awaitable[Descriptor]], Request], Coroutine[Any, Any, Descriptor]]
@@ -192,7 +193,9 @@ class Tags:
         if self._known(request).last is None:
             await asyncio.wait([first])
             if isinstance(error := first.exception(), UnavailableError) and self._known(request).last is None:
-                if not is_caused_by(error, PermissionError):  # no probe may go where the address guard forbids it
+                if is_caused_by(error, OverQuotaError):  # retries would compete with those of the runtime
+                    outages.condition.report(repository.registry, State.RATE_LIMITED, str(error))
+                elif not is_caused_by(error, PermissionError):  # no probe may go where the address guard forbids it
                     outages.diagnose(("tag", repository.registry), ask)
                 raise error
         try:
@@ -210,7 +213,10 @@ class Tags:
         is_known = is_lookup or self._known(request).last is not None
         found = None
         if self._token_servers:
-            found = await self._token_servers.examine(request, refusal, is_known=is_known, is_anonymous=is_anonymous)
+            is_fresh = self._known(request).fresh(self._clock(), FRESH_S) is not None
+            found = await self._token_servers.examine(
+                request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=is_anonymous
+            )
         if found is None:
             raise refusal
         if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._known(request).last is None:

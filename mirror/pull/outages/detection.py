@@ -235,7 +235,7 @@ class Outages:
         elif is_reached or evidence.slow_mirror:
             if not evidence.slow_mirror:
                 self.condition.timed_out(registry, pull.server, Contact.SLOW, pull.waited_s)
-            self.diagnose(("slow", registry), lambda: _await_answer(request or repeat(), repeat))
+            self.diagnose(("slow", registry), lambda: self._await_answer(pull, request or repeat(), repeat))
         return self._conclude(pull)
 
     def _conclude(self, pull: _Pull) -> UnansweredError:
@@ -280,14 +280,17 @@ class Outages:
                 self.resolved(repository.registry)
                 return
 
-
-async def _await_answer(request: asyncio.Task[T], repeat: Send[T]) -> None:
-    """Repeat a request while it times out. The runtime now asks alone, so only this tells slow from hanging."""
-    async with asyncio.timeout(LATELY_S):
-        await asyncio.wait([request])
-        while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):
-            await asyncio.sleep(CHECK_S)
-            await asyncio.wait([request := repeat()])
+    async def _await_answer(self, pull: _Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
+        """Repeat a request while it times out. The runtime now asks alone, so only this tells slow from hanging."""
+        async with asyncio.timeout(LATELY_S):
+            await asyncio.wait([request])
+            while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):
+                await asyncio.sleep(CHECK_S)
+                await asyncio.wait([request := repeat()])
+        # A challenge is this request's real answer, unless it only shows that the client's token has expired.
+        if isinstance(error, RefusedError) and not pull.authenticated:
+            for server in (Server.REGISTRY, Server.MIRRORS):
+                self.condition.answered(pull.repository.registry, server)
 
 
 def _awaits_runtime(check: Check | None) -> bool:

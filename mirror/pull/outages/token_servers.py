@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mirror.outages")
 
+FRESH_S: Final = 60.0
+RETRY_S_MAX: Final = 360.0
+"""A little more than the kubelet's longest backoff."""
 TEST_INTERVAL_S: Final = 15.0
 TESTS_BURST: Final = 4
 """A token server that seems to work is tested once per interval, and up to this often after a quiet time. More tests
@@ -57,6 +60,17 @@ class _Logins:
     @property
     def is_suspect(self) -> bool:
         return _now() - self.challenged_at > TAG_MOMENT_S
+
+    def withholds_basic(self, *, is_fresh: bool) -> bool:
+        """Whether a Basic challenge counts as a refusal, although the client might answer it with a password.
+
+        The agent cannot test such a registry. So only the retry of a pull that brought no password counts, once. A node
+        that has never seen a password does not spend a failed pull on finding out, if the tag is fresh.
+        """
+        is_retry = self.is_suspect and _now() - self.challenged_at < RETRY_S_MAX
+        if self.is_suspect:
+            self.challenged_at = inf
+        return is_retry or (is_fresh and self.worked_at == -inf)
 
     def worked(self) -> None:
         self.challenged_at, self.worked_at = inf, _now()
@@ -82,9 +96,12 @@ class TokenServers:
         self._of(registry).worked()
 
     async def examine(
-        self, request: Request, refusal: RefusedError, *, is_known: bool, is_anonymous: bool
+        self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool, is_anonymous: bool
     ) -> UnansweredError | None:
-        """The evidence of an outage behind a refusal, if there is any. Only a pull of a known tag waits for a test."""
+        """The evidence of an outage behind a refusal, if there is any. Only a pull of a known tag waits for a test.
+
+        `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
+        """
         repository, registry = request.repository, request.repository.registry
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
             return None
@@ -93,8 +110,9 @@ class TokenServers:
         found = None
         if not is_anonymous or not refusal.has_challenge:
             found = refused
-        elif (challenge := Challenge.find(refusal.headers)) is None:  # Basic: the agent has no password to test
-            found = refused if kept and (logins.is_suspect or logins.worked_at == -inf) else None
+        elif (challenge := Challenge.find(refusal.headers)) is None:
+            if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
+                return self._apply_rule(request, refused)
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
             if is_known and (logins.is_suspect or not self._fails_agent(registry)):
                 found = await self._test(repository, challenge, kept=kept)

@@ -9,7 +9,7 @@ import pytest
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import Known
-from mirror.pull.outages.token_servers import TEST_INTERVAL_S, TESTS_BURST
+from mirror.pull.outages.token_servers import FRESH_S, TEST_INTERVAL_S, TESTS_BURST
 from mirror.pull.policy import Authorize, Refused
 from mirror.upstream.health import HANGS_S, LATELY_S, SHORT_WAIT_S, WAIT_S
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, REGISTRY, World, play
@@ -213,14 +213,26 @@ def test_a_refusal_is_an_outage_only_with_the_rule_and_never_for_a_protected_reg
         assert play(scene, refused=Refused.KEEP, authorize=Authorize.UPSTREAM) in {401, 403}
 
 
-def test_with_the_rule_a_basic_challenge_is_relayed_while_passwords_follow() -> None:
+def test_with_the_rule_only_the_retry_after_an_unanswered_basic_challenge_gets_the_last_known_image() -> None:
     async def scene(world: World) -> None:
-        world.token_servers.authenticated(REGISTRY)
-        for answer, has_password in ((NEW, True), (401, False), (OLD, False)):
-            await asyncio.sleep(2)
+        world.now = 2 * FRESH_S
+        pulls = ((2, True, NEW), (2, False, 401), (2, False, OLD), (2, True, NEW), (2, False, 401), (600, True, NEW))
+        for pause_s, has_password, answer in pulls:
+            await asyncio.sleep(pause_s)
             assert await world.pull(gets_token=has_password) == answer
 
     play(scene, challenge="Basic", refused=Refused.KEEP)
+
+
+def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
+    async def scene(world: World) -> None:
+        world.meets("challenge", FOREVER)
+        assert await world.pull() == LEFT
+        await asyncio.sleep(HANGS_S - WAIT_S)
+        world.meets("tag", 3.0)
+        assert await world.pull() == NEW
+
+    play(scene)
 
 
 @pytest.mark.parametrize("authorize", Authorize)

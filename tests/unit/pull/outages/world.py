@@ -63,6 +63,7 @@ class World(Upstream):
         self.challenge, self.has_proxy, self.latency_s = challenge, False, 0.05
         self.trouble = lambda _kind: None
         self.requests = Counter()
+        self.now = 9.0  # the wall clock; the tag was last resolved at 1
         policy = Policy({REGISTRY: RegistryPolicy(**rules)})
         self.heard = Heard()
         self.outages = Outages(self, self)
@@ -70,11 +71,11 @@ class World(Upstream):
         self.tags = Tags(
             Objects(),
             Alone(self),
-            Authorization(self, lambda: policy, clock=lambda: 9.0, key=b"k"),
+            Authorization(self, lambda: policy, clock=lambda: self.now, key=b"k"),
             self.heard,
             lambda: policy,
             remember=self.heard.remember,
-            clock=lambda: 9.0,
+            clock=lambda: self.now,
             outages=self.outages,
             token_servers=self.token_servers,
         )
