@@ -18,7 +18,6 @@ from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Repository
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import read_host
-from mirror.upstream.error_responses import is_caused_by
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
@@ -140,7 +139,7 @@ class CacheLogins:
             try:
                 return f"Bearer {await self._get_token(repository.registry, challenge, password)}"
             except UnavailableError as error:  # the runtime gets the challenge, and may reach that server
-                if is_caused_by(error, RefusedError):
+                if isinstance(refusal := error.__cause__, RefusedError) and refusal.status == 401:
                     self._pause(endpoint, password, str(error))
         return None
 

@@ -142,9 +142,8 @@ class Client:
                 return await self._ask_each_certificate(method, url._replace(origin=secured), headers, choices)
             except ConnectError as error:
                 cause = error.os_error
-                is_plain = isinstance(cause, ssl.SSLError) and cause.reason in _NOT_TLS
                 is_other_port_closed = secured.port != url.origin.port and isinstance(cause, ConnectionRefusedError)
-                if not (is_plain or is_other_port_closed):
+                if not (speaks_plain_http(cause) or is_other_port_closed):
                     raise
         return await self._ask(method, url, headers, choices[0])
 
@@ -199,6 +198,11 @@ class Client:
         if proxy is not None and proxy.startswith("socks"):
             raise ValueError("the agent cannot use a SOCKS proxy: name an HTTP proxy, or list the registry in NO_PROXY")
         return None if proxy is None else Url.parse(proxy)
+
+
+def speaks_plain_http(error: BaseException) -> bool:
+    """Whether a TLS handshake failed because the server answered in plain text."""
+    return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _NOT_TLS
 
 
 def without(fields: Fields, others: Fields) -> list[tuple[str, str]]:

@@ -251,8 +251,15 @@ def check_outages(facts: NodeFacts) -> Iterator[Finding]:
             f"{name} has been {state}{_since(facts, name)}: {status['reason'].rstrip('.')}.",
             "Tags resolve to their last known image, which may be outdated. Images that no node holds cannot be "
             "pulled, and by default neither can those of a protected registry.",
-            _OUTAGE_REMEDIES[status["state"]],
+            _tls_remedy(status["reason"]) or _OUTAGE_REMEDIES[status["state"]],
         )
+
+
+def _tls_remedy(reason: str) -> str:
+    """The remedy for a registry's failure if TLS caused it; otherwise ""."""
+    if "TLS failed" in reason:
+        return 'If the registry has no TLS, set url = "http://HOST:PORT" in its rule. Otherwise check its TLS settings.'
+    return "Check the certificate. For a private CA, set ca_file in the registry's rule." * ("certificate" in reason)
 
 
 def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
@@ -292,7 +299,8 @@ def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
             Level.WARNING,
             f"{name} did not answer this node: {why}.",
             "The runtime has to pull new images directly, and other nodes lose time waiting for this one.",
-            "Check the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
+            _tls_remedy(why)
+            or "Check the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
             "(HTTPS_PROXY), and any firewall between it and the registry.",
         )
     for name, rate in agent.get("slow_registries", {}).items():

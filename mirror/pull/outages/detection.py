@@ -18,10 +18,10 @@ from mirror.pull.outages.checks import Check
 from mirror.pull.outages.probes import Probe, Probes
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled, needs_retry
 from mirror.pull.outages.waiting import STEP_S, wait_step
-from mirror.upstream.client import RedirectError
+from mirror.upstream.client import RedirectError, speaks_plain_http
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
 from mirror.upstream.endpoints import RuntimeTls
-from mirror.upstream.error_responses import CutOffError, OutageError, TokenServerError, is_caused_by, lacks_ca
+from mirror.upstream.error_responses import CutOffError, OutageError, TokenServerError, causes, is_caused_by, lacks_ca
 from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, WAIT_S, Condition, Contact, Server
 
 if TYPE_CHECKING:
@@ -201,7 +201,8 @@ class Outages:
         runtime = check.runtime.result() if check and check.runtime.done() else None
         if check and runtime is Result.ANSWERED and check.probe.prefers_status and mirrors.status:
             runtime = Result.UNKNOWN
-        if check and runtime in {Result.UNKNOWN, Result.LISTENING} and check.pulled_directly is None:
+        is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED
+        if check and is_unclear and check.pulled_directly is None:
             check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))  # searches all tags
         return Evidence(
             pull.failures,
@@ -311,7 +312,7 @@ def classify(error: UnavailableError | None) -> Failure:
         (is_caused_by(error, CutOffError), Outcome.NOT_SENT),
         (error.retry_s > 0, Outcome.SERVER_ERROR),  # `mirror.upstream.error_responses` sets it for every such status
         (is_caused_by(error, TimeoutError), Outcome.TIMEOUT),
-        (lacks_ca(error), Outcome.UNTRUSTED),
+        (lacks_ca(error) or any(map(speaks_plain_http, causes(error))), Outcome.UNTRUSTED),
         (is_caused_by(error, RedirectError), Outcome.BROKEN),
         (is_caused_by(error, ConnectError, ProxyRefusedError, PermissionError, ValueError), Outcome.UNREACHABLE),
     )

@@ -31,7 +31,7 @@ class Outcome(Enum):
     UNREACHABLE = auto()
     """No connection was established."""
     UNTRUSTED = auto()
-    """The agent rejected the certificate, or cannot read its CA file."""
+    """The agent rejected the certificate or cannot read its CA file, or the server speaks plain HTTP."""
     BROKEN = auto()
     """The server accepted the connection, and then closed it, sent something invalid or redirected in vain."""
     SERVER_ERROR = auto()
@@ -137,6 +137,8 @@ def decide(seen: Evidence) -> Verdict:
         (answered, Verdict.FALL_BACK),
         # The runtime's result is clear. It gets its own tokens, so the agent needs no token server.
         (runtime is Result.ANSWERED, Verdict.FALL_BACK if seen.token else Verdict.CUT_OFF),
+        # A client can have flags that the runtime's probe lacks: --plain-http, --skip-verify or a CA.
+        (last is Outcome.UNTRUSTED and seen.pulled_directly, Verdict.FALL_BACK),
         (runtime is Result.FAILED or (listening and not seen.custom_tls), Verdict.OUTAGE),
         # The runtime reaches a server. Did the agent get as far?
         (listening and agent in {Outcome.SERVER_ERROR, Outcome.BROKEN}, Verdict.OUTAGE),

@@ -119,6 +119,15 @@ async def test_the_login_goes_neither_to_the_registry_nor_after_a_redirect(schem
     assert logins_at(scene.other) + logins_at(scene.registry) == []
 
 
+async def test_a_token_that_is_denied_for_one_repository_does_not_pause_the_login() -> None:
+    async with company() as scene:
+        scene.issue = answering("403 No", [EMPTY])
+        with pytest.raises(RefusedError):
+            await scene.upstream.open(blob(LAYER))
+        scene.issue = None
+        assert await read(scene.upstream, blob(LAYER)) == LAYER
+
+
 async def test_the_password_follows_no_redirect_of_the_token_server() -> None:
     async with company() as scene:
         scene.issue = answering("307 There", [f"Location: {scene.other.url}/token", EMPTY])

@@ -47,6 +47,8 @@ REFUSED, TIMED_OUT = (
 )
 EOF = caused_by(ConnectionResetError())
 UNKNOWN_CA, EXPIRED = rejected_certificate(20), rejected_certificate(10)
+NOT_TLS = caused_by(ssl.SSLError())
+NOT_TLS.__cause__.reason = "WRONG_VERSION_NUMBER"
 STATUS_503 = OutageError("503", 1.5)
 
 
@@ -148,6 +150,8 @@ NO_OUTAGE = {
     "the same behind a firewall that drops": Machine(TIMED_OUT, agent_s=5.5, runtime_s=NEVER, mirror_is_untrusted=True),
     "a gateway answers probes, and the tag is slow": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
     "the runtime's proxy needs 12 seconds": Machine(TIMED_OUT, agent_s=5.5, runtime_s=12),
+    "ctr has pulled with --skip-verify": Machine(UNKNOWN_CA, Result.FAILED, pulled_directly=True),
+    "ctr has pulled with --plain-http": Machine(NOT_TLS, Result.FAILED, pulled_directly=True),
     "nerdctl has pulled without the agent": Machine(runtime=Result.UNKNOWN, pulled_directly=True),
 }
 OUTAGE = {
