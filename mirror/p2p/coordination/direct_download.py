@@ -8,6 +8,7 @@ the registry, at the same offset. That costs another copy, which no node can fol
 | another node with little CPU has claimed the blob | stays, because one copy matters more than speed |
 | another node has just left the blob to its runtime | stays, for the same reason |
 | the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
+| a follower has just taken the lease | follows that node, which takes less CPU than the registry |
 | otherwise | goes to the runtime |
 
 An agent without the lease needs no permission, because its download from the registry costs a copy anyway. So when an

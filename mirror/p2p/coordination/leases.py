@@ -90,6 +90,8 @@ LIMITED_GRACE_S: Final = 0.25
 """How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
 TRIAL_S: Final = 30.0
 """After one member was allowed to use the registry without the lease, no other is for this long."""
+HANDOVER_S: Final = 2.0
+"""How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
 REFUSED_S: Final = 5.0
 """For how long after a refusal other nodes have to ask with a HEAD first."""
 CLOSED_S_MAX: Final = 120.0
@@ -302,7 +304,8 @@ class _Object:
     def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
         """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`)."""
         is_followed = lease is not None and lease.leader == member and bool(lease.followers)
-        if is_followed or self.limited - {member} or now - self.direct_at < TRIAL_S:
+        is_handed_over = lease is not None and lease.leader == self.tried_by and now - lease.begun_at < HANDOVER_S
+        if is_followed or is_handed_over or self.limited - {member} or now - self.direct_at < TRIAL_S:
             return Closed(TRIAL_S, registry=False)
         self.direct_at = now
         return Lead()

@@ -93,6 +93,8 @@ class Timing:
     """How long a peer may take to start serving a node that leaves the registry. Nothing is read meanwhile."""
     switch_pause_s: float = 5.0
     """The pause between two such tries: in the first seconds of a rollout all slots are taken."""
+    absent_s: float = 0.7
+    """The pause if that peer answered 404. A node that overtakes this one does so until it has opened the registry."""
 
 
 TIMING: Final = Timing()
@@ -437,8 +439,8 @@ class Plan:
             # The followers of a node that overtook this one still have this one in their lineage, and refuse it.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
                 return self._switch(self._switching_to, OVERTAKING_WAIT_S)
-            case State.SWITCHING, PeersAnswered():
-                self._switch_after_s = self._waited_s + timing.switch_pause_s
+            case State.SWITCHING, PeersAnswered(search):
+                self._switch_after_s = self._waited_s + (timing.absent_s if search.absent else timing.switch_pause_s)
                 return self._enter(State.FETCHING)
         raise AssertionError(f"{event} cannot happen in {self.state}")
 

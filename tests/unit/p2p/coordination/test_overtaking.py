@@ -15,7 +15,7 @@ from mirror.core.errors import NoSourceLeftError, NotFoundError, RefusedError, U
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination import Claims, Herd, Holders, overtaking
 from mirror.p2p.coordination.direct_download import REFUSED_S
-from mirror.p2p.coordination.leases import TRIAL_S, Leases
+from mirror.p2p.coordination.leases import HANDOVER_S, TRIAL_S, Leases
 from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
 from mirror.p2p.peers.rates import RECENT_S
 from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
@@ -330,6 +330,15 @@ def test_one_node_at_a_time_samples_the_registry_and_the_others_are_referred_to_
     assert leases.answer("cyd", trial, TRIAL_S + 1) == Lead()
     assert leases.answer("cyd", Claim(*IT, slow="ann"), TRIAL_S + 1) == Lead()
     assert leases.answer("bob", trial, TRIAL_S + 2) == Follow("cyd")
+
+
+def test_an_overtaken_leader_may_leave_the_blob_to_its_runtime_only_after_it_could_follow():
+    leases, direct = coordinator(), Claim(*IT, slow="ann", trial=True, limited=True)
+    leases.answer("ann", Renewal(*IT, 100), 0)
+    assert leases.answer("bob", Claim(*IT, slow="ann", trial=True), 1) == Lead()
+    assert leases.answer("bob", Claim(*IT, slow="ann", slow_below=130), 1) == Lead()
+    assert isinstance(leases.answer("ann", direct, 1 + HANDOVER_S / 2), Closed)
+    assert leases.answer("ann", direct, 1 + HANDOVER_S) == Lead()
 
 
 def test_an_idle_node_gets_the_lease_although_a_limited_one_asked_first():
