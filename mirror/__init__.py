@@ -28,12 +28,23 @@ file to read first. `compat` is not a part: it only keeps the import paths of ea
 
 If no source works, the response sends the runtime to the registry itself (`core.errors`).
 
-**Glossary.** A *source* answers two questions: which object is this, and what are its bytes? The *store* is this node's
-own content. A *member* is a node of the cluster, a *peer* is a member that this node talks to, and a *holder* is a
-member that has a digest. *Upstream* is the registry that an image's name starts with. A *transfer* is a blob that this
-node is downloading. A *herd* is the set of nodes that want the same blob at the same time. Its *leader* downloads the
-blob, its *followers* read it from the leader, and the blob's *coordinator* decides which node leads. *Digest*,
-*descriptor*, *reference*, *tag*, *repository* and *registry* are used as in the OCI specifications.
+**Glossary.** *Digest*, *descriptor*, *reference*, *tag*, *repository* and *registry* are used as in the OCI
+specifications. An *object* is a manifest or a blob.
+
+- The *agent* is this program, and the *runtime* is the node's containerd, Docker or podman.
+- A *source* answers two questions: which object is this, and what are its bytes?
+- The *store* is this node's own content. *Upstream* is the registry that an image's name starts with.
+- A *member* is a node of the cluster, a *peer* is a member that this node talks to, and a *holder* is a member that has
+  an object. The *index* maps each object to its holders.
+- A *listener* is a port with its app. The *client* listener serves the runtime, and the *peer* listener other agents.
+  Metrics and released parameters call a listener a `face`.
+- A *transfer* is a download that other requests can read while it arrives. A *relay* is one that only passes through.
+- The *spool* holds the temporary files of transfers. A *window* is such a file that keeps only a blob's newest bytes.
+- A *herd* is the set of nodes that want the same blob at the same time. The blob's *coordinator* grants one of them a
+  *lease*. That *leader* downloads the blob, and the *followers* read it from the leader or from each other.
+- In a *chain*, each follower passes the blob on to the next one. In large zones, followers instead exchange *pieces*:
+  parts of the blob, in any order. A *chunk* is simply the next bytes of a response body.
+- The *kill switch* turns mirroring off, so that runtimes use the registries directly.
 """
 
 from importlib import import_module
