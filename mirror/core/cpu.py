@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -121,30 +122,39 @@ class CpuWatch:
 def read_usage() -> Usage:
     """Measure this process and the calling thread. The thread's times are 0 if the kernel does not report them."""
     ran_ns = waited_ns = 0
-    with suppress(OSError, ValueError), open("/proc/thread-self/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
-        ran_ns, waited_ns, _ = map(int, file.read(100).split())
+    with suppress(OSError, ValueError):
+        ran_ns, waited_ns, _ = map(int, _read("/proc/thread-self/schedstat").split())
     return Usage(time.monotonic(), time.process_time(), ran_ns / 1e9, waited_ns / 1e9)
 
 
 def read_limits(root: Path = Path("/sys/fs/cgroup"), memberships: Path = Path("/proc/self/cgroup")) -> Limits:
     """Read the limits of this process's control group, of version 1 or 2. If they cannot be read, there are none."""
     with suppress(OSError, ValueError, KeyError):
-        lines = (line.split(":", 2) for line in memberships.read_text().splitlines())
+        lines = (line.split(":", 2) for line in _read(memberships).splitlines())
         paths = {controller: path for _, controllers, path in lines for controller in controllers.split(",")}
         if "cpu" in paths:
-            group = _find_group(root / "cpu", paths["cpu"])
+            group = _find_group(f"{root}/cpu", paths["cpu"])
             quota, period, shares = (
-                int((group / f"cpu.{name}").read_text()) for name in ("cfs_quota_us", "cfs_period_us", "shares")
+                int(_read(f"{group}/cpu.{name}")) for name in ("cfs_quota_us", "cfs_period_us", "shares")
             )
             return Limits(quota / period if quota > 0 else inf, shares < 1024)
-        group = _find_group(root, paths[""])
-        limit, period_text = (group / "cpu.max").read_text().split()
-        weight = int((group / "cpu.weight").read_text())
+        group = _find_group(str(root), paths[""])
+        limit, period_text = _read(f"{group}/cpu.max").split()
+        weight = int(_read(f"{group}/cpu.weight"))
         return Limits(inf if limit == "max" else int(limit) / int(period_text), weight < 100)
     return Limits()
 
 
-def _find_group(mount: Path, path: str) -> Path:
+def _find_group(mount: str, path: str) -> str:
     """A container may have only its own group mounted, while `path` is still the host's."""
-    group = mount / path.lstrip("/")
-    return group if group.is_dir() else mount
+    group = f"{mount}/{path}"
+    return group if os.path.isdir(group) else mount  # noqa: PTH112
+
+
+def _read(path: str | Path) -> str:
+    """Read a small file of the kernel. A busy agent does this at each poll, and pathlib would take much more CPU."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(descriptor, 16 * 1024).decode()
+    finally:
+        os.close(descriptor)
