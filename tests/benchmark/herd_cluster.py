@@ -143,6 +143,10 @@ class Exchange:
         return int(self.headers.get("Content-Length", 0))
 
     @property
+    def unread(self) -> int:
+        return 0
+
+    @property
     def came(self) -> int:
         return int(self.flow.position) - self.flow.begun_at if self.flow else 0
 

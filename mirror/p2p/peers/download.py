@@ -97,10 +97,11 @@ class DownloadWatch:
 
     def _is_full(self, piece: Piece) -> bool:
         """Whether bytes pile up on this node. Then the limit is its runtime, its disk or its CPU, and not the peer."""
-        if not isinstance(piece, SocketPiece):
-            return self._answer.unread > 0
+        unread = self._answer.unread
+        if not unread or not isinstance(piece, SocketPiece):
+            return unread > 0
         try:
-            return self._answer.unread >= FULL_SHARE * piece.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+            return unread >= FULL_SHARE * piece.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
         except OSError:
             return True
 
