@@ -17,14 +17,14 @@ from mirror.version import installed_version
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
-else:  # a name of the first release
+else:  # keeps a name from the first release importable
     __getattr__ = released.names_of(__name__)
 
 USAGE_ERROR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run one command and exit with its code: 0 done, 1 failed, 2 wrong usage."""
+    """Run one command and exit with its code: 0 for success, 1 for a failure, 2 for wrong usage."""
     try:
         try:
             code = run(arguments)
@@ -32,8 +32,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
             if sys.stdout is not None:
                 sys.stdout.flush()
     except BrokenPipeError:
-        # The reader has exited, as in `skvaller find nginx | head -1`. Discard the rest, or Python would try to flush
-        # it again at exit.
+        # The program that reads the output has exited, as in `skvaller find nginx | head -1`. Discard the remaining
+        # output, because Python would otherwise try to flush it again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 128 + signal.SIGPIPE
     sys.exit(code)
@@ -41,10 +41,11 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
 def run(arguments: Sequence[str] | None) -> int:
     """Run one command and return its exit code."""
-    words = sys.argv[1:] if arguments is None else arguments
-    # `serve` imports no other command, because the agent may have to start on a twentieth of a core.
-    options = make_parser(agent_only=list(words[:1]) == ["serve"]).parse_args(words or ["--help"])
-    from mirror.core.options import SettingsError  # noqa: PLC0415 (the parser has imported it, faster)
+    argv = sys.argv[1:] if arguments is None else arguments
+    # For `serve`, skip importing the other commands. The agent may have to start with as little as a twentieth of a
+    # core.
+    options = make_parser(agent_only=list(argv[:1]) == ["serve"]).parse_args(argv or ["--help"])
+    from mirror.core.options import SettingsError  # noqa: PLC0415 (already loaded by `make_parser`)
 
     try:
         return int(options.run(options))
@@ -61,7 +62,7 @@ def run(arguments: Sequence[str] | None) -> int:
 
 
 def make_parser(*, agent_only: bool = False) -> argparse.ArgumentParser:
-    """The parser of all commands, or of `serve` alone."""
+    """Create the parser for all commands or, with `agent_only`, for `serve` alone."""
     parser = Parser(
         prog="skvaller", description="A peer-to-peer mirror for container images, with one agent on each node."
     )

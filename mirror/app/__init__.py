@@ -1,17 +1,17 @@
-"""The composition root: the only package that knows every class. It puts an agent together and runs it.
+"""Creates the parts of an agent, connects them and runs them. This is the only package that knows all the parts.
 
-Start with `lifecycle`. Each module imports only those below it.
+Start with `lifecycle`. Each module in this list imports only the modules below it.
 
-    lifecycle    start and stop, in order
-    services     the listeners and tasks that the settings turn on
-    jobs         the listeners for CI jobs
-    listeners    the listeners for clients, peers and the live page
-    status       the local API, metrics and health checks
-    prefetch     the tasks that fetch images ahead of their pods
-    sources      the path of a pull
-    push         pushed images, on or off
-    agent        the shared state: settings, store and cluster
-    membership   the gossip node
+    lifecycle    starts and stops the agent, in the right order
+    services     collects the listeners and tasks that the settings turn on
+    jobs         creates the listeners for CI jobs
+    listeners    creates the listeners for clients, peers and the live page
+    status       creates the local API, the metrics page and the health checks
+    prefetch     creates the tasks that fetch images before pods need them
+    sources      creates the sources that a pull reads from, and the rules in front of them
+    push         connects pushed images, or a stand-in if push is off
+    agent        holds the shared state: settings, store and cluster
+    membership   creates the gossip node
 """
 
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
 """Starts and stops an agent.
 
-An exit stack owns the resources, and a task group owns the tasks. A task that fails ends the process. That is safe,
+An exit stack owns the resources, and a task group owns the tasks. If a task fails, the process exits. Exiting is safe,
 because the runtime falls back to the registry and the supervisor restarts the agent.
 """
 
@@ -49,18 +49,29 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.app")
 
 LISTING_S_MAX: Final = 2.0
-"""How long the start waits for the store's first listing. A runtime that is down must not block the start."""
+"""The maximum time that startup waits for the store to list its content.
+
+The wait is limited so that the agent also starts while the runtime is down.
+"""
 
 THREADS_MAX: Final = 32
-"""Threads for blocking calls, mostly on files. A machine with few processors gets fewer."""
+"""The maximum number of threads for blocking calls, mostly file I/O. A machine with few processors gets fewer."""
 
 PATIENCE_WITH_LITTLE_CPU: Final = 4.0
-"""A factor for the watchdog's limits. On a twentieth of a core, 3 s are 0.15 s of CPU, which a listing can use up."""
+"""The factor by which the watchdog's time limits are extended for an agent that gets little CPU time.
+
+With a twentieth of a core, the usual limit of 3 s allows only 0.15 s of CPU time. Listing the store can take that much.
+"""
 
 RULES_S: Final = 2.0
+"""The interval at which the agent exchanges protected registries with the cluster and checks the kill switch."""
 RULES_WAIT_S_MAX: Final = 1.0
-"""How long the start waits to learn which registries other members protect. This node's rules may lack them."""
+"""The maximum time that startup waits to learn which registries other members protect.
+
+Those registries may be missing from this node's own rules, so it should know them before it serves pulls.
+"""
 POLL_S: Final = 0.02
+"""The interval at which startup checks whether the other members' state has arrived."""
 
 
 async def run_agent(
@@ -68,12 +79,14 @@ async def run_agent(
 ) -> int:
     """Run an agent until SIGTERM or SIGINT, and return the process's exit code.
 
-    `load` reads the settings again when `file` changes, or at SIGHUP; it raises
-    `mirror.config.settings.settings.SettingsError`. With `little_cpu` the agent lists its store only after it has begun
-    to serve, and the watchdog waits longer.
+    - `load` reads the settings again, and raises `mirror.config.settings.settings.SettingsError` if they are invalid.
+      It is called at SIGHUP and when `file` changes.
+    - `file` is the settings file, if there is one.
+    - `little_cpu` says that the process gets very little CPU time. The agent then lists its store only after it has
+      begun to serve, and the watchdog's limits are longer.
 
-    Raises `mirror.core.http_server.listener.ListenError`, `gossip.GossipError` and `OSError`, alone or in a group, if
-    the agent cannot start or continue.
+    If the agent cannot start or continue, raises `mirror.core.http_server.listener.ListenError`, `gossip.GossipError`
+    or `OSError`, alone or in an exception group.
     """
     stopping, stalled, loop = asyncio.Event(), asyncio.Event(), asyncio.get_running_loop()
     await prepare_loop(loop, stopping.set, grpc=settings.store != LAYOUT)
@@ -92,9 +105,10 @@ async def run_agent(
         if settings.address == AUTO:
             services.tasks.append(partial(watch_address, agent.settings, on_stall))
         sockets: list[socket.socket] = []
-        # A job agent competes with builds for the CPU, and not all of its clients can fall back when it exits.
-        patience = PATIENCE_WITH_LITTLE_CPU if little_cpu or agent.settings.job_registries else 1.0
-        watchdog = Watchdog(loop, sockets, on_stall, metrics.loop_lag.observe, patience)
+        # A job agent gets the longer limits too. It competes with builds for the CPU, and some of its clients cannot
+        # fall back to the registry if the watchdog ends the process.
+        limit_factor = PATIENCE_WITH_LITTLE_CPU if little_cpu or agent.settings.job_registries else 1.0
+        watchdog = Watchdog(loop, sockets, on_stall, metrics.loop_lag.observe, limit_factor)
         watchdog.start()
         stack.callback(watchdog.stop)
         await serve(agent, bootstrap, services, stopping=stopping, on_listening=sockets.extend, little_cpu=little_cpu)
@@ -121,15 +135,18 @@ async def serve(
         def start(*coroutines: Coroutine[Any, Any, None]) -> None:
             background.extend(tasks.create_task(each) for each in coroutines)
 
-        may_list = asyncio.Event()
+        listing_allowed = asyncio.Event()
         start(
-            cluster.advertise(store, agent.quarantine.heard, agent.metrics.store_event, after=may_list, notebook=store),
+            cluster.advertise(
+                store, agent.quarantine.heard, agent.metrics.store_event, after=listing_allowed, notebook=store
+            ),
             cluster.cluster_tags.keep_tidy(),
             agent.live.watch(),
         )
         if not little_cpu:
-            may_list.set()
-            # If the store is listed before the node joins, members that remember its content need no snapshot.
+            listing_allowed.set()
+            # List the store before joining. Members that remember the same content from before a restart then do not
+            # have to download this node's full list again.
             await at_most(LISTING_S_MAX, cluster.listed.wait())
 
         await membership.enter_async_context(node)
@@ -142,26 +159,29 @@ async def serve(
             bootstrap.met.watch(node.members),
         )
         discovery = tasks.create_task(bootstrap.run(settings.name, lambda: [other.name for other in node.members()]))
-        gc.freeze()  # these objects stay, and scanning them in each full collection would block the loop
+        # the objects created so far stay alive, and scanning them in each full collection would block the loop
+        gc.freeze()
         if settings.seeds:
             await at_most(RULES_WAIT_S_MAX, wait_for_rules(node))
 
-        # Bind only now. A runtime whose connection is refused falls back, but an accepted one would wait.
+        # Bind the ports only now that requests can be served. A runtime falls back to the registry if its connection is
+        # refused, but it would wait on a connection that the kernel has accepted.
         on_listening([metrics_socket, *(each.bind() for each in services.listeners)])
         serving = [tasks.create_task(each.serve()) for each in services.listeners]
         serving_metrics = tasks.create_task(metrics_listener.serve())
-        may_list.set()
+        listing_allowed.set()
         start(*(each() for each in services.tasks))
         log.info("%s answers pulls on %s port %d", settings.name, settings.client_address, settings.client_port)
 
         await stopping.wait()
         log.info("stopping: leaving the cluster, then at most %.0f s for running transfers", settings.grace_s)
-        deadline = loop.time() + settings.grace_s  # transfers go on during a handover, so both share it
+        # Transfers continue while pushed images are handed over to other nodes, so both share one grace period.
+        deadline = loop.time() + settings.grace_s
         discovery.cancel()
         await asyncio.gather(*(each() for each in services.before_leaving))
         await membership.aclose()
         await end_all(services.listeners, serving, deadline - loop.time())
-        metrics_listener.stop()  # last, so that a scrape can still count the final transfers
+        metrics_listener.stop()  # stopped last, so that a scrape can still count the final transfers
         await serving_metrics
         for task in background:
             task.cancel()
@@ -170,7 +190,10 @@ async def serve(
 async def end_all(
     faces: Sequence[HttpServer], serving: Collection[asyncio.Task[None]], grace_s: float | None = None
 ) -> None:
-    """Close the listeners, and wait up to `grace_s` for their running requests."""
+    """Close the listeners in `faces`, and wait up to `grace_s` for their running requests.
+
+    `serving` has the tasks that run these listeners.
+    """
     for listener in faces:
         listener.stop(grace_s)
     await asyncio.wait(serving)
@@ -178,15 +201,18 @@ async def end_all(
 
 async def prepare_loop(loop: asyncio.AbstractEventLoop, stop: Callable[[], None], *, grpc: bool) -> None:
     """Start the worker threads and handle the stop signals. Raises `OSError` if too few threads can be started."""
-    left = threads_left(min(THREADS_MAX, (os.cpu_count() or 1) + 4), grpc=grpc)
-    loop.set_default_executor(started_threads(left))
+    thread_count = threads_left(min(THREADS_MAX, (os.cpu_count() or 1) + 4), grpc=grpc)
+    loop.set_default_executor(started_threads(thread_count))
     await start_look_ups()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop)
 
 
 async def exchange_rules(live: LiveSettings, cluster: Cluster) -> None:
-    """Exchange protected registries and log changes of the kill switch, also while no client pulls."""
+    """Periodically exchange protected registries with the cluster, and log changes of the kill switch.
+
+    Pulls also trigger the exchange. This loop keeps it going while no client pulls.
+    """
     while True:
         effective_policy(live, cluster)
         cluster.switch_log.look()
@@ -196,7 +222,7 @@ async def exchange_rules(live: LiveSettings, cluster: Cluster) -> None:
 async def wait_for_rules(node: Node) -> None:
     """Wait until this node has the other members' state, which includes their protected registries."""
     await anext(node.events(), None)
-    # A member is known before its keys are, and gossip has no event for a replica that has caught up.
+    # A member becomes known before its keys arrive. Gossip has no event for their arrival, so poll.
     while True:
         await asyncio.sleep(POLL_S)
         if not node.gauges().owners_behind:

@@ -58,7 +58,10 @@ if TYPE_CHECKING:
 def create_client_listeners(
     agent: Agent, sources: Sources, shown: list[Mount], prefetching: Prefetching
 ) -> list[HttpServer]:
-    """One listener for all registries, and one for each registry that has its own port."""
+    """Create the client listeners: one for all registries, and one for each registry that has its own port.
+
+    `shown` has the local API and the live page. Only the listener for all registries serves them.
+    """
     settings, counters = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", counters))
     push, mirror = sources.push, AllOrNothing(sources.admission, sources.upstream, sources.upstream.condition.is_down)
@@ -70,19 +73,19 @@ def create_client_listeners(
     ]
     served = Lookups(WithinLimits(source, agent.descriptors), sources.pods)
     create = partial(create_registry, served, observer, lists=lists, lag_s=sources.pace.lag_s)
-    for_all = create([*loopback, *push.middleware, *push.guard_token(sources.upstream)])
-    switches = control_routes(
+    main_app = create([*loopback, *push.middleware, *push.guard_token(sources.upstream)])
+    command_routes = control_routes(
         agent.live,
         agent.cluster.cluster_tags,
         time.time,
         asked=lambda who: agent.cluster.switch_log.asked(f"{who} on {settings.name}"),
         may=partial(may_command_all, agent),
     )
-    switches += prefetch_routes(
+    command_routes += prefetch_routes(
         prefetching, lambda request: proves_secret(agent, request) or push.may_prefetch(request)
     )
-    for_all.routes.extend([*probe_routes(agent.stopping), *switches, *shown, Route("/", redirect_to_page)])
-    apps = {settings.client_port: for_all} | {
+    main_app.routes.extend([*probe_routes(agent.stopping), *command_routes, *shown, Route("/", redirect_to_page)])
+    apps = {settings.client_port: main_app} | {
         each.port: create(
             [*loopback, *push.guard_token(sources.upstream, each.registry)],
             itself=each.registry,
@@ -104,7 +107,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     switched, past_slots = sources.push.for_peers(switched)
     served: Source = Paced(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
-    surroundings = Surroundings(
+    dependencies = Surroundings(
         alternatives=sources.peers.alternatives,
         lineage=sources.transfers.lineage,
         near=agent.cluster.near,
@@ -114,7 +117,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     )
     observer = sources.journal.face("peer", counters)
     app = create_registry(WithinLimits(served, agent.descriptors), observer)
-    questions = create_local_api(
+    peer_api = create_local_api(
         {
             "herd": answer_part(sources.parts.of),
             "image-sizes": answer_image_sizes(agent.store),
@@ -122,14 +125,14 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
             "savings": answer_given(agent.metrics),
         }
     )
-    app.routes.extend([sample_route(), Mount("/-", questions)])
-    slots = UploadSlots(app, counters, settings.upload_slots, surroundings)
+    app.routes.extend([sample_route(), Mount("/-", peer_api)])
+    slots = UploadSlots(app, counters, settings.upload_slots, dependencies)
     sources.pace.count_downloaders = slots.count_downloaders
-    answers: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots
-    answers = past_slots(answers, app)
+    peer_app: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots
+    peer_app = past_slots(peer_app, app)
     mac, me = sources.mac, agent.cluster.me
     return HttpServer(
-        PeerMacMiddleware(answers, counters, mac, me) if mac else answers,
+        PeerMacMiddleware(peer_app, counters, mac, me) if mac else peer_app,
         settings.address,
         settings.peer_port,
         settings.grace_s,
@@ -139,7 +142,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
 
 
 def create_piece_uploader(agent: Agent, sources: Sources, given: Source, slots: UploadSlots) -> PieceUploader:
-    """The app that serves pieces of the source `given`, and passes requests for whole blobs on to `slots`."""
+    """Create the app that serves pieces of the blobs in `given`. It passes requests for whole blobs to `slots`."""
     counters = sources.journal.face(PIECE, agent.metrics.face("peer"))
     return PieceUploader(
         slots,
@@ -170,7 +173,7 @@ def may_command_all(agent: Agent, request: Request) -> bool:
 
 
 def proves_secret(agent: Agent, request: Request) -> bool:
-    """Whether the client has proved that it can read the cluster secret. True if there is no secret."""
+    """Whether the request is signed with the cluster secret. Always True if the cluster has no secret."""
     if agent.secret is None:
         return True
     path, value = f"{request.url.path}?{request.url.query}", request.headers.get(PROOF_HEADER, "")

@@ -1,4 +1,4 @@
-"""Creates the agent's gossip node and its seed discovery."""
+"""Creates the agent's gossip node, and the discovery of its seeds (the addresses through which it joins)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ log = logging.getLogger("mirror.app")
 
 
 def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstrap, Joining, Refusals]:
-    """The node, its secret, its seed discovery, and the diagnostics for failed joins and refused members."""
+    """Create the gossip node and its helpers.
+
+    Returns, in this order: the node, the cluster secret if there is one, the seed discovery, the monitor that explains
+    failed joins, and the log of rejected nodes.
+    """
     secret = read_secret(settings)
     met = Met.beside(settings.epoch_file)
     bootstrap, refusals = Bootstrap(settings.seeds, settings.own_seed, os.environ, met=met), Refusals()
@@ -55,7 +59,7 @@ def read_secret(settings: Settings) -> ClusterSecret | None:
 
 
 def gossip_config(settings: Settings, seeds: tuple[str, ...], secret: ClusterSecret | None) -> Config:
-    """The node's addresses, and the features that it advertises."""
+    """Build the gossip configuration: the node's name, its addresses, and the features that it advertises."""
     return Config(
         name=settings.name,
         cluster=settings.cluster,

@@ -32,18 +32,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """Everything that an agent runs. Nothing is bound or started yet."""
+    """The listeners and tasks that the settings turn on. Nothing is bound or started yet."""
 
     sources: Sources
     listeners: list[HttpServer]
     tasks: list[Task]
-    """They start with the listeners, and run until they are cancelled."""
+    """Background tasks that start together with the listeners, and run until they are cancelled."""
     before_leaving: list[Task]
-    """They run at shutdown, while the node is still a member."""
+    """Tasks that run at shutdown, while the node is still a member of the cluster."""
 
 
 async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
-    """Create the sources and all that uses them. `stack` closes them."""
+    """Create the sources, and the listeners and tasks that use them. The sources are closed when `stack` exits."""
     settings = agent.settings
     sources = await create_sources(stack, agent)
     push, automatic = sources.push, create_automatic(agent, sources)

@@ -1,9 +1,9 @@
-"""The commands of `skvaller`, one module each. A module's `add(commands)` declares its command.
+"""The commands of `skvaller`. Each module has one command or a few related ones, and declares them in `add(commands)`.
 
-A command imports what it needs when it runs, so that `--help` is fast. It returns its exit code: 0 for success, 1 for
-a failure and 2 for wrong usage.
+A command imports its heavier dependencies only when it runs, so that `--help` is fast. It returns its exit code: 0 for
+success, 1 for a failure and 2 for wrong usage.
 
-Read `serve.py` first. `every.py` lists all commands.
+Read `serve.py` first. `every.py` lists the modules that declare commands.
 """
 
 from __future__ import annotations
@@ -18,6 +18,6 @@ Commands = argparse._SubParsersAction  # noqa: SLF001 (argparse has no public na
 
 
 def complain(error: BaseException | str) -> None:
-    """Print an error message to standard error, without any credentials in it."""
+    """Print an error message to standard error, after removing any credentials from it."""
     text = in_words(error) if isinstance(error, BaseException) else error
     print(f"skvaller: {without_credentials(text)}", file=sys.stderr)

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def add(commands: Commands[Parser], program: Parser) -> None:
-    """Declare both commands. Each passes its flag to the parser of the `program`, which prints and exits."""
+    """Declare both commands. They pass `--version` or `--help` to `program`, the top-level parser, which then exits."""
     version = commands.add_parser("version", help="print the version", description="Print this program's version.")
     version.set_defaults(run=lambda _: program.parse_args(["--version"]))
     explain = commands.add_parser("help", help="explain a command", description="Explain a command, or list them all.")

@@ -1,4 +1,4 @@
-"""Declares the simple commands that request one view from the agent's local API, and print it as text or JSON."""
+"""Declares the commands that only request one view (a JSON document) from the agent's local API and print it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def add_asking(
     description: str,
     lines: Callable[[Any], Iterable[str]],
 ) -> argparse.ArgumentParser:
-    """Declare a command that requests the view with the command's name, and formats it with `lines`.
+    """Declare the command `name`, which requests the view of the same name. `lines` formats the view as text.
 
-    Further arguments that the caller declares on the returned parser are sent as the query.
+    The caller may declare more arguments on the returned parser. Their values are sent as query parameters.
     """
     parser = commands.add_parser(name, help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")

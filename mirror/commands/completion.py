@@ -36,6 +36,7 @@ def _run(options: argparse.Namespace, commands: Commands[argparse.ArgumentParser
 
 
 def _words(parser: argparse.ArgumentParser) -> Iterator[str]:
+    """Yield the words to complete for one command: its long flags and the choices of its positional arguments."""
     for action in parser._actions:  # noqa: SLF001 (no public way)
         yield from (flag for flag in action.option_strings if flag.startswith("--"))
         if not action.option_strings and action.choices:

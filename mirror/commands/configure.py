@@ -167,7 +167,10 @@ def _bypass_mirror(
     registries: Mapping[str, str | None],
     ports: Sequence[RegistryPort],
 ) -> list[Change]:
-    """Remove the mirror from the hosts.toml files, except for pushed names: those must never reach a registry."""
+    """Remove the mirror from the hosts.toml files, so that the runtime pulls from the registries directly.
+
+    The registries of pushed images keep the mirror, because requests for those images must never reach a real registry.
+    """
     from mirror.config.runtimes.containerd import Mode
 
     pushed = {name: url for name, url in registries.items() if url == options.mirror}
@@ -190,7 +193,7 @@ def configure_docker(
     *,
     only_named: bool = False,
 ) -> list[Change]:
-    """Do what `configure --runtime docker` does."""
+    """Configure Docker to use the mirror, like `skvaller configure --runtime docker`. Returns the file changes."""
     from mirror.config.installation.detection import inspect_machine
     from mirror.config.runtimes import docker
     from mirror.config.runtimes.atomic_files import Change, FileTextError
@@ -210,9 +213,10 @@ def configure_docker(
 def lead_containerd(
     mirror: str, socket: Path, registries: Mapping[str, str] | None = None
 ) -> tuple[list[Change], bool]:
-    """Do what `configure --enable` does. Returns the changes, and whether containerd must be restarted.
+    """Configure containerd to use the mirror, like `skvaller configure --enable`.
 
-    Within `mirror.config.runtimes.atomic_files.rehearsal`, it only reports what would be done.
+    Returns the file changes, and whether containerd must be restarted. During a dry run
+    (`mirror.config.runtimes.atomic_files.rehearsal`), the changes are only reported.
     """
     from mirror.config.runtimes.containerd import Mode
     from mirror.config.runtimes.containerd_drop_in import NAME
@@ -221,7 +225,8 @@ def lead_containerd(
         certs_dir=None, containerd_config=CONFIG, containerd_socket=socket, mirror=mirror, only_named=False, enable=True
     )
     changes = _configure_containerd(options, registries or {}, Mode.PREPEND)
-    # Comparing the times also catches an earlier run that wrote the drop-in but did not restart containerd.
+    # containerd creates its socket when it starts, so it has not read a drop-in file that is newer than the socket.
+    # This also detects an earlier run that wrote the drop-in file but did not restart containerd.
     drop_in = CONFIG.parent / NAME
     if is_rehearsed() and any(each.path == drop_in and each.action is not Action.UNCHANGED for each in changes):
         return changes, True
@@ -229,7 +234,7 @@ def lead_containerd(
 
 
 def lead_away() -> list[Change]:
-    """Do what `cleanup` does."""
+    """Remove the mirror from the configuration of all runtimes, like `skvaller cleanup`. Returns the file changes."""
     return _undo(
         argparse.Namespace(certs_dir=None, containerd_config=CONFIG, registries_conf=REGISTRIES_CONF, only_hosts=False)
     )
@@ -238,7 +243,10 @@ def lead_away() -> list[Change]:
 def _configure_containerd(
     options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode
 ) -> list[Change]:
-    """Write hosts.toml files where containerd reads them. If it reads none, enable that or print how to."""
+    """Write hosts.toml files into the directory from which containerd reads them.
+
+    If containerd is not configured to read such files, `--enable` configures it. Without that flag, print instructions.
+    """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise
     from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
@@ -277,7 +285,7 @@ def _configure_containerd(
 
 
 def _containerd_version(socket: Path) -> Version:
-    """The version of the running containerd, else of the installed one, else the newest known version."""
+    """Return the version of the running containerd. Falls back to the installed version, then to the newest known."""
     from mirror.config.runtimes.containerd_config import NEWEST
     from mirror.stores.containerd.runtime import ask_version, version_number
 
@@ -288,7 +296,7 @@ def _containerd_version(socket: Path) -> Version:
         result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError):
         return NEWEST
-    # "containerd <module> <version> <revision>"
+    # The output is "containerd <module> <version> <revision>".
     return version_number(result.stdout.split()[2]) or NEWEST
 
 
@@ -308,7 +316,8 @@ def _undo(options: argparse.Namespace) -> list[Change]:
         with suppress(ConfigFileError, ValueError, TypeError, AttributeError):
             found = effective(load(options.containerd_config, NEWEST), NEWEST).config_path
             directories.insert(0, Path(":".join(map(str, found))))
-    done = {change.path for change in changes}  # a dry run removes nothing, so it finds these files again
+    # A dry run removes nothing, so the search below would report Docker's files a second time.
+    done = {change.path for change in changes}
     changes += [
         each
         for directory in dict.fromkeys(directories)

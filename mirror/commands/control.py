@@ -1,4 +1,4 @@
-"""`skvaller invalidate` and `skvaller mirroring`: invalidate a tag, and use the kill switch."""
+"""`skvaller invalidate` makes all nodes resolve a tag again. `skvaller mirroring` operates the kill switch."""
 
 from __future__ import annotations
 

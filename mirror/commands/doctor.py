@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from mirror.admin.doctor import Finding, Places
 
 LABELS = {0: "ok", 1: "warning", 2: "PROBLEM", -1: "unknown", -2: "hint"}
+"""The label that is printed for each level of a finding."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -54,12 +55,13 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.admin.doctor import Places
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
-    docker = files[:3] == (None, CONFIG, None)  # otherwise the user is checking another containerd
+    # With a custom path for containerd, the user is checking that containerd, so Docker is not checked.
+    docker = files[:3] == (None, CONFIG, None)
     return _examine(Places(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json)
 
 
 def examine(agent_url: str) -> int:
-    """Do what `doctor` does without flags; returns its exit code."""
+    """Run the checks like `skvaller doctor` without flags, and return its exit code."""
     from mirror.admin.doctor import Places
 
     return _examine(Places(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)

@@ -18,8 +18,11 @@ if TYPE_CHECKING:
     import argparse
 
 POLL_S: Final = 0.5
+"""The interval at which the command asks the agent whether the node is drained."""
 ANSWER_S_MAX: Final = 60.0
+"""The timeout for one request to the agent."""
 LISTED_MAX: Final = 20
+"""The maximum number of images that are listed when the command times out."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -47,7 +50,7 @@ def _drain(options: argparse.Namespace) -> int:
         _send(options.agent, "DELETE", token)
         print("This node takes copies of pushed images again.")
         return 0
-    deadline, shown = time.monotonic() + options.timeout, 0
+    deadline, reported_count = time.monotonic() + options.timeout, 0
     while not (state := _send(options.agent, "POST", token))["safe"]:
         waiting = state["waiting"]
         if waiting and not time.monotonic() < deadline:
@@ -59,9 +62,9 @@ def _drain(options: argparse.Namespace) -> int:
             complain(f"do not delete this node yet: it is needed for {names}; add a node or free some space")
             print("The node stays drained. To keep it, run `skvaller drain --undo`.", file=sys.stderr)
             return 1
-        if len(waiting) not in {0, shown}:
-            shown = len(waiting)
-            print(f"waiting for other nodes to copy {count_text(shown, 'name')}", file=sys.stderr)
+        if len(waiting) not in {0, reported_count}:
+            reported_count = len(waiting)
+            print(f"waiting for other nodes to copy {count_text(reported_count, 'name')}", file=sys.stderr)
         time.sleep(POLL_S)
     print("Other nodes hold all pushed images of this node. It is safe to delete it.")
     return 0

@@ -1,4 +1,4 @@
-"""All modules that declare commands. `overview` has their order in `--help`."""
+"""Lists the modules that declare commands. The order of the commands in `--help` is defined in `overview`."""
 
 from __future__ import annotations
 

@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 HOLDERS_NAMED_MAX = 8
+"""The maximum number of holders that are listed by name for one object."""
 PULL_GAP_S_MAX = 120.0
-"""Requests further apart than this belong to different pulls."""
+"""The longest gap between two requests of one pull. Requests that are further apart belong to different pulls."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -52,7 +53,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def explanation_lines(answer: dict[str, Any]) -> Iterator[str]:
-    """Format a `mirror.admin.api.explain.Explanation`. Much of its text is untrusted, so it is made printable."""
+    """Format a `mirror.admin.api.explain.Explanation`. Its text is untrusted, so control characters are replaced."""
     return (printable(line) for line in _lines(answer))
 
 
@@ -60,7 +61,7 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
     yield f"{answer['image']} is {answer['digest']}"
     yield f"  ({answer['meaning']})"
     if answer["last"]:
-        yield f"  last requested {_answer(answer['last'])}"
+        yield f"  last requested {_request_text(answer['last'])}"
     if answer["protected"]:
         yield "  private: only clients that the registry authorizes get these objects"
     for part in answer["parts"]:
@@ -73,16 +74,16 @@ def _lines(answer: dict[str, Any]) -> Iterator[str]:
         if part["holders"]:
             yield f"    held by {_holders(part)}"
         if part["last"]:
-            yield f"    last requested {_answer(part['last'])}"
+            yield f"    last requested {_request_text(part['last'])}"
     if not answer["complete"]:
         yield ""
         yield "The list is incomplete: the image has too many objects, or a source took too long to answer."
     yield ""
-    yield from _verdict(answer)
+    yield from _pull_summary(answer)
 
 
 def _next_source(part: dict[str, Any], *, pushed: bool) -> str:
-    """Where the next request for an object would be served from, and why."""
+    """Describe which source would serve the next request for the object `part`, and why."""
     source, why = part["source"], part["why"]
     if source == "aside":
         return f"would bypass the mirror: {why}"
@@ -93,8 +94,8 @@ def _next_source(part: dict[str, Any], *, pushed: bool) -> str:
     return f"would come from {'a running download' if source == 'transfer' else source_text(source, '')}: {why}"
 
 
-def _verdict(answer: dict[str, Any]) -> Iterator[str]:
-    """How long the latest pull took, which object was the slowest, and why."""
+def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
+    """Describe how long the latest pull took, which object was the slowest, and why."""
     requests = _latest_pull(answer)
     if not requests:
         yield "This node has not pulled the image through the mirror recently, so there are no timings."
@@ -109,24 +110,28 @@ def _verdict(answer: dict[str, Any]) -> Iterator[str]:
 
 
 def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    """The requests of the latest pull that transferred anything, each with the name of its object."""
+    """Return the requests of the latest pull that downloaded anything, each with the name of its object."""
     objects = [(f"{part['role']} {part['digest']}", part["last"]) for part in answer["parts"] if part["last"]]
     fetched = [(name, last) for name, last in objects if last["method"] == "GET"]
     pull: list[tuple[str, dict[str, Any]]] = []
     for name, last in sorted(fetched, key=lambda each: -_end(each[1])):
         if not pull or min(each["at"] for _, each in pull) - _end(last) <= PULL_GAP_S_MAX:
             pull.append((name, last))
-    lookup = answer["last"]  # a later lookup belongs to a pod that found the image here
+    # The request that resolved the image's name counts only if it came shortly before the downloads. A later one
+    # belongs to a pod that found the image already on this node.
+    lookup = answer["last"]
     if pull and lookup and 0 < min(each["at"] for _, each in pull) - lookup["at"] <= PULL_GAP_S_MAX + lookup["seconds"]:
         pull.append(("resolving the name", lookup))
     return pull
 
 
 def _end(last: dict[str, Any]) -> float:
+    """Return the time at which a request ended."""
     return float(last["at"] + max(last["seconds"], last["duration_s"] if last["digest"] else 0))
 
 
 def _why_slow(last: dict[str, Any]) -> str:
+    """Describe what a request spent most of its time waiting for."""
     steps = steps_text(last["steps"], last["holder"])
     if not last["digest"]:
         return f"waiting for the answer{': ' * bool(last['message'])}{last['message']}{steps}"
@@ -147,17 +152,18 @@ def _source(last: dict[str, Any]) -> str:
 
 def _holders(part: dict[str, Any]) -> str:
     named = part["candidates"][:HOLDERS_NAMED_MAX]
-    words = []
+    labels = []
     for each in named:
         facts = [each["zone"], each["remark"]]
         detail = "; ".join(fact for fact in facts if fact)
-        words.append(f"{each['name']} ({detail})" if detail else each["name"])
+        labels.append(f"{each['name']} ({detail})" if detail else each["name"])
     if (more := part["holders"] - len(named)) > 0:
-        words.append(f"{more} more")
-    return ", ".join(words)
+        labels.append(f"{more} more")
+    return ", ".join(labels)
 
 
-def _answer(last: dict[str, Any]) -> str:
+def _request_text(last: dict[str, Any]) -> str:
+    """Describe the last request for an object: its time, its status, its source and its duration."""
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(last["at"]))
     begun = f"at {at} ({last['method']}), answered {last['status']}"
     if not last["digest"]:  # there was no content

@@ -1,4 +1,4 @@
-"""Declares the kinds of flag that several commands share: settings and durations."""
+"""Helpers for the kinds of flag that several commands have: settings and durations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def add_setting(parser: argparse._ActionsContainer, setting: Field[Any], help_text: str) -> None:
-    """Declare the flag of a setting. If the setting can be `true`, the flag alone means that."""
+    """Declare the flag of a setting. If the setting accepts `true`, the flag without a value means `true`."""
     is_switch = setting.metadata["parse"] in {read_flag, read_repositories}
     bare: dict[str, Any] = {"nargs": "?", "const": "true"} if is_switch else {}
     parser.add_argument(
@@ -26,7 +26,7 @@ def add_setting(parser: argparse._ActionsContainer, setting: Field[Any], help_te
 
 
 def duration(text: str) -> float:
-    """The `type` of a flag that takes a duration; the result is in seconds."""
+    """Parse a duration such as `90s` or `5m` into seconds. Use this function as the argparse `type` of a flag."""
     try:
         return read_duration(text)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""`skvaller herd`: show the nodes that are downloading an object, as a tree of their sources."""
+"""`skvaller herd`: show the nodes that are downloading an object, as a tree with each node below its source."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
-    """Format the result of `mirror.p2p.coordination.rollout_view.HerdWatch.look` as a tree."""
+    """Format the result of `mirror.p2p.coordination.rollout_view.HerdWatch.look` as a tree.
+
+    In a node's entry, `giver` names the peer that it downloads from, and `taking` says whether it is still downloading.
+    """
     nodes = {each["name"]: each for each in herd["nodes"]}
     if not nodes:
         yield "no node is downloading it"
@@ -44,12 +47,12 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     downloading = [each for each in nodes.values() if each["taking"]]
     done, size = size_text(sum(each["done"] for each in downloading)), size_text(herd["size"])
     yield f"{count_text(len(downloading), 'node')} downloading {size} each; {done} done in all"
-    shown: set[str] = set()
+    printed: set[str] = set()
 
     def tree(name: str, depth: int) -> Iterator[str]:
-        if name in shown:  # nodes report at different moments, so there may be cycles
+        if name in printed:  # nodes report at different moments, so there may be cycles
             return
-        shown.add(name)
+        printed.add(name)
         each = nodes[name]
         yield f"{'  ' * depth}{printable(name)}  {_state(each, herd['size'])}"
         for child in children.get(name, []):
@@ -65,7 +68,7 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
 def _state(node: dict[str, Any], size: int) -> str:
     if node["taking"]:
         source = "" if node["giver"] else " from the registry"
-        if givers := node.get("in_pieces"):
-            source = f" in pieces from {', '.join(map(printable, givers))}"
+        if uploaders := node.get("in_pieces"):
+            source = f" in pieces from {', '.join(map(printable, uploaders))}"
         return progress_text(node["done"], size) + source
     return "has it" if node["held"] else "no details" if node["answers"] else "no response"

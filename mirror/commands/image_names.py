@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def check_name(agent: str, image: str, then: str = "") -> None:
-    """Print a warning, followed by `then`, if no node is known to have the image. Raises `NoAgentError`."""
+    """Print a warning if no node is known to have the image. The text `then` is appended to the warning.
+
+    Raises `NoAgentError` if the agent cannot be reached.
+    """
     if image.startswith(("sha256:", "sha512:")):
         return
     try:

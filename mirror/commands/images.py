@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from mirror.commands import Commands
 
 PLATFORMS_S_MAX: Final = 5.0
-"""How long the command reads manifests. The platforms of the remaining images are shown as unknown."""
+"""The time limit for reading manifests to find the platforms of images. Remaining images show them as unknown."""
 REASONS_MAX: Final = 3
+"""The maximum number of nodes per image whose reason for declining a copy is printed."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -50,7 +51,10 @@ def _images(options: argparse.Namespace) -> int:
 
 
 def _add_platforms(agent: str, images: Sequence[dict[str, Any]]) -> None:
-    """Set each image's `platforms`, or None if unknown. If no holder reports them, they are read from the manifests."""
+    """Fill in `platforms` for each image whose holders did not report them, by reading the image's manifests.
+
+    `platforms` is set to None if the manifests cannot be read in time.
+    """
     from mirror.push.client import RegistryClient, RegistryError
     from mirror.push.variants import platforms
 
@@ -65,7 +69,7 @@ def _add_platforms(agent: str, images: Sequence[dict[str, Any]]) -> None:
 
 
 def image_lines(view: Mapping[str, Any]) -> Iterator[str]:
-    """The table of pushed images, and what is wrong with them."""
+    """Format the table of pushed images, followed by the problems of the images and of this node."""
     if view["images"]:
         rows = [_row(each, view["now"]) for each in view["images"]]
         yield from table_lines(("NAME", "DIGEST", "SIZE ", "COPIES", "AGE", "PLATFORMS", "EXPIRES"), rows)

@@ -1,4 +1,4 @@
-"""`skvaller load`: put the images of archives into the cluster."""
+"""`skvaller load`: push the images in archives, such as the output of `docker save`, into the cluster."""
 
 from __future__ import annotations
 
@@ -28,9 +28,14 @@ if TYPE_CHECKING:
     from mirror.push.loading import Loaded
 
 COPY_FACTOR_MAX: Final = 4
-"""A temporary copy may have this many times `push_bytes_max`, since --image may select a part of the archive."""
+"""The size limit for the temporary copy of an archive, as a multiple of the setting `push_bytes_max`.
+
+An archive may be larger than that setting allows, because --image may select only a part of it.
+"""
 COPY_BYTES_MIN: Final = 16_000_000
+"""The size limit for the temporary copy of an archive is never lower than this."""
 NAMES_SHOWN_MAX: Final = 10
+"""The maximum number of an archive's image names that an error message lists."""
 NAMING_TRIES_MAX: Final = 10
 """The maximum number of attempts to tag an image while other clients move the same tag."""
 UNNAMED: Final = "unnamed"
@@ -77,7 +82,7 @@ def _load(options: argparse.Namespace) -> int:
     selection = _Selection(options.image) if options.image else None
     bytes_max = max(COPY_BYTES_MIN, COPY_FACTOR_MAX * view["bytes_max"])
     prefix, is_needed = _local_prefix(options.agent)
-    here = prefix if is_needed else ""
+    name_prefix = prefix if is_needed else ""
     origins: dict[Name, tuple[str, Digest]] = {}
     runnable: dict[Name, Loaded] = {}
     for archive in archives:
@@ -89,7 +94,7 @@ def _load(options: argparse.Namespace) -> int:
                     if _is_pinned(image, name, options.name, view["registries"]) and not loaded.refusal:
                         pin_digest(client, name.repository, image)
                     pinned = f"{loaded.name}@{loaded.digest}" if isinstance(name.reference, Tag) else str(loaded.name)
-                    print(here + pinned, flush=True)
+                    print(name_prefix + pinned, flush=True)
                     if image.subject is None:
                         runnable[name] = loaded
         except ArchiveError as error:
@@ -99,11 +104,11 @@ def _load(options: argparse.Namespace) -> int:
     if prefix and runnable and not is_needed:
         example = next(iter(runnable.values())).name
         print(f"With podman or Docker's classic image store, use a name like {prefix}{example}", file=sys.stderr)
-    return _prefetch(options, [f"{here}{each.name}" for each in runnable.values()]) if options.prefetch else 0
+    return _prefetch(options, [f"{name_prefix}{each.name}" for each in runnable.values()]) if options.prefetch else 0
 
 
 def _guard() -> DiskGuard:
-    """The temporary copy of an archive leaves as much space as this machine's agent does."""
+    """Return a guard that makes the temporary copy of an archive respect the local agent's `disk_free_min`."""
     try:
         return DiskGuard(read_free_min(installed.configured("disk_free_min") or "auto"))
     except ValueError as error:
@@ -111,9 +116,11 @@ def _guard() -> DiskGuard:
 
 
 def _local_prefix(agent: str) -> tuple[str, bool]:
-    """The prefix that makes pushed names work without containerd ("" with it), and whether this machine needs it.
+    """Return the `localhost:PORT/` prefix for the names of pushed images, and whether this machine needs the prefix.
 
-    Only containerd can be configured for a registry that is not in the DNS. `install` prefers it as the store.
+    Only containerd can be configured to pull from a registry that is not in the DNS. Other runtimes need the agent's
+    address in front of the name. If the agent's store is containerd, the prefix is "". `skvaller install` prefers that
+    store, so an installed agent with another store means that the machine needs the prefix.
     """
     if ask_agent(agent, "status")["store"] == "containerd":
         return "", False
@@ -121,7 +128,7 @@ def _local_prefix(agent: str) -> tuple[str, bool]:
 
 
 class _Selection:
-    """Decides whether --image selects a name, a tag or a digest of an archive."""
+    """A filter for --image. Call it with a name, tag or digest from an archive to learn whether that is selected."""
 
     def __init__(self, wanted: Sequence[str]) -> None:
         self._wanted = wanted
@@ -137,7 +144,7 @@ class _Selection:
         return bool(found)
 
     def check(self) -> None:
-        """Raise `AgentError` if an image was in none of the archives."""
+        """Raise `AgentError` if an image that --image names was in none of the archives."""
         if missing := [each for each in self._wanted if each not in self._found]:
             names = ", ".join(list(self._seen)[:NAMES_SHOWN_MAX]) + ", ..." * (len(self._seen) > NAMES_SHOWN_MAX)
             raise AgentError(f"no archive has {', '.join(missing)}; there is {names or 'no image with a name'}")
@@ -150,7 +157,7 @@ def _is_same_name(one: str, other: str) -> bool:
 
 
 def _without_digest(name: str) -> str:
-    """app:v1 for app:v1@sha256:..., since the tag is a name too. Other names stay as they are."""
+    """Shorten `app:v1@sha256:...` to `app:v1`. A name without a tag is returned unchanged."""
     tagged = name.partition("@")[0]
     return tagged if ":" in tagged.rpartition("/")[2] else name
 
@@ -160,7 +167,10 @@ def _names(
 ) -> list[tuple[Image, Name]]:
     """Pair each image with each name that it gets in the cluster.
 
-    `origins` records the archive's name and digest behind each of these names, to detect collisions.
+    - `chosen` is the value of --name.
+    - `registries` lists the registries that accept pushes.
+    - `origins` maps each cluster name assigned so far to the image's name and digest in its archive. It is updated
+      here, and detects two images that would get the same name.
     """
     images = [each for each in images if each.names or each.subject is None] or images
     if not images:
@@ -175,7 +185,11 @@ def _names(
 
 
 def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tuple[str, Digest]]) -> Iterator[Name]:
-    """The cluster names for an image's names in its archive. A digest next to a tag is pinned separately."""
+    """Yield the cluster names for the names that an image has in its archive.
+
+    If the image has both a tag and a digest name in one repository, only the tag is yielded. `_load` then registers the
+    digest with `pin_digest`.
+    """
     from mirror.push.catalog import Name
 
     if not image.names:
@@ -197,24 +211,32 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
 
 
 def _is_pinned(image: Image, name: Name, chosen: str | None, registries: Sequence[str]) -> bool:
-    """Whether --name, or else the archive, names the image by its digest in this repository."""
+    """Whether the image is named by its digest in the repository of `name`.
+
+    The value of --name (`chosen`) decides if there is one. Otherwise the names in the archive decide.
+    """
     texts = [each for each in ([chosen] if chosen else image.names) if each.endswith(f"@{image.root}")]
     return any(cluster_name(each, registries).repository == name.repository for each in texts)
 
 
 def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]) -> Loaded:
+    """Upload the blobs that the cluster lacks, tag the image, and print a report.
+
+    `view` returns the current list of pushed images.
+    """
     from mirror.push.loading import push_referrers
 
     blobs = {digest: blob for each in (image, *image.referrers) for digest, blob in each.blobs.items()}
     missing = [blob for blob in blobs.values() if not client.has(name.repository, Kind.BLOB, blob.digest)]
     total = sum(blob.size for blob in missing)
-    with _progress(str(name), total) as (sent, say):
+    with _progress(str(name), total) as (sent, set_status):
         for blob in missing:
             client.push_blob(name.repository, blob, sent)
-        for blob in blobs.values():  # the agent now fetches those that only other nodes have
+        # The local data is no longer needed. The agent itself fetches the blobs that only other nodes have.
+        for blob in blobs.values():
             if blob.release:
                 blob.release(blob.size)
-        say("waiting for a second copy")
+        set_status("waiting for a second copy")
         earlier, loaded = _name_image(client, name, image, view)
         referrers = push_referrers(client, name.repository, image)
     now = view()
@@ -232,10 +254,11 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
 def _name_image(
     client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]
 ) -> tuple[Mapping[str, Any], Loaded]:
-    """Tag an image. Returns the name's previous entry in the list of pushed images, and the result.
+    """Tag an image. Returns the name's previous entry in the list of pushed images, and the result of tagging.
 
-    Another load may add its platform to the tag at the same time. The agent refuses the later of the two. If two agents
-    accept both, one load then finds the other's image under the tag. Either way that load merges again.
+    Another `skvaller load` may be adding a different platform to the same tag at the same time. If both use one agent,
+    it refuses the later request with 412. If they use two agents, both may succeed, and one command then finds the
+    other's image under the tag. In both cases the command that lost merges its platform into the tag again.
     """
     from mirror.push.client import RegistryError
     from mirror.push.loading import name_image
@@ -254,11 +277,12 @@ def _name_image(
 
 
 def _listed(view: Mapping[str, Any], name: Name) -> Mapping[str, Any]:
+    """Return the entry for `name` in the list of pushed images, or an empty mapping."""
     return next((each for each in view["images"] if each["name"] == str(name)), {})
 
 
 def _changes(image: Image, loaded: Loaded, earlier: Mapping[str, Any], now: float) -> Iterator[str]:
-    """Messages about changes to the image's digest, and about the image that had the name before."""
+    """Yield messages that explain why the image's digest changed, and what happened to the name's previous image."""
     lacking = platforms_text(each for each in image.missing if each not in loaded.platforms)
     if not image.has_own_digest:
         yield "the digest is new, because this format of `docker save` has no manifests"
@@ -285,18 +309,21 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
         )
     nodes = view.get("platforms", [])
 
-    def unable(platforms: Sequence[str]) -> list[str]:
+    def nodes_unable_to_run(platforms: Sequence[str]) -> list[str]:
         return [node for node in nodes if all(preference(each, node) is None for each in platforms)]
 
-    unserved, new = unable(loaded.platforms), [each for each in loaded.platforms if each not in loaded.kept]
-    if new and unable(new) == nodes != unserved:
+    unserved, new = (
+        nodes_unable_to_run(loaded.platforms),
+        [each for each in loaded.platforms if each not in loaded.kept],
+    )
+    if new and nodes_unable_to_run(new) == nodes != unserved:
         yield (
             f"warning: no node can run this build: it is for {platforms_text(new)}, so nodes still pull the earlier "
             f"image. To replace that, build with --platform {','.join(nodes)}"
         )
     if loaded.platforms and unserved:
-        who = "no node can run it" if unserved == nodes else "some nodes cannot run it"
-        yield f"warning: {who}: it is for {platforms_text(loaded.platforms)}, not for {platforms_text(unserved)}"
+        summary = "no node can run it" if unserved == nodes else "some nodes cannot run it"
+        yield f"warning: {summary}: it is for {platforms_text(loaded.platforms)}, not for {platforms_text(unserved)}"
 
 
 def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
@@ -309,8 +336,8 @@ def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
     secret = ["--secret-file", str(options.secret_file)] if options.secret_file else []
     code = 0
     for start in range(0, len(names), WISHES_MAX):
-        some = names[start : start + WISHES_MAX]
-        chosen = parser.parse_args(["prefetch", "--wait", "--agent", options.agent, *secret, *some])
+        batch = names[start : start + WISHES_MAX]
+        chosen = parser.parse_args(["prefetch", "--wait", "--agent", options.agent, *secret, *batch])
         with redirect_stdout(sys.stderr):
             code |= chosen.run(chosen)
     return code
@@ -318,7 +345,10 @@ def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
 
 @contextmanager
 def _progress(title: str, total: int) -> Iterator[tuple[Callable[[int], None], Callable[[str], None]]]:
-    """A progress bar on a terminal. Yields functions that advance it and that change its text."""
+    """Show a progress bar if standard error is a terminal.
+
+    Yields two functions: one advances the bar by a number of bytes, and one changes its text.
+    """
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
 

@@ -19,30 +19,35 @@ else:
 
 @contextmanager
 def quick_loading(part: str = "") -> Iterator[None]:
-    """Import without garbage collection, which would find next to nothing. `part` is ignored."""
+    """Turn off garbage collection while the block imports modules, because imports create almost no garbage.
+
+    `part` is ignored.
+    """
     collecting = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        gc.freeze()  # otherwise the next collection would scan all of it
+        gc.freeze()  # otherwise the next collection would scan every object that the imports created
         if collecting:
             gc.enable()
 
 
 def defer_libraries() -> None:
-    """Defer two packages whose `__init__` imports a command line, process supervisors, and an HTTP server and
-    client.
+    """Defer the `__init__` of uvicorn and of prometheus_client, which import code that the agent does not need.
+
+    That code includes a command line, process supervisors, and an HTTP server and client.
     """
     defer_package("uvicorn", Config="uvicorn.config")
     defer_package("prometheus_client")
 
 
 def defer_package(name: str, **modules: str) -> None:
-    """Make a package's modules importable without running its `__init__`, until one of its own names is accessed.
+    """Make the submodules of the package `name` importable without running the package's `__init__`.
 
-    This suits packages whose `__init__` only re-exports names. `modules` maps names to the modules that define them, so
-    that accessing those does not run it either.
+    The `__init__` runs when a name that it defines is first accessed. This suits packages whose `__init__` only
+    re-exports names. `modules` maps some of those names to the submodules that define them. Accessing such a name
+    imports only its submodule.
     """
     spec = None if name in sys.modules else find_spec(name)
     if spec is None or (loader := spec.loader) is None:
@@ -53,11 +58,11 @@ def defer_package(name: str, **modules: str) -> None:
         if attribute in modules:
             return getattr(import_module(modules[attribute]), attribute)
         if find_spec(f"{name}.{attribute}") is not None:
-            raise AttributeError(attribute)  # `from package import module` then imports it
+            raise AttributeError(attribute)  # `from package import module` then imports the submodule itself
         del vars(package)["__getattr__"]
         try:
             loader.exec_module(package)
-        except BaseException:  # for example out of file descriptors; the next access tries again
+        except BaseException:  # for example, no file descriptor was free; the next access tries again
             vars(package)["__getattr__"] = load
             raise
         return getattr(package, attribute)

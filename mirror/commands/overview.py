@@ -1,4 +1,4 @@
-"""The parts of `--help` that no single command declares: the list of commands by task, and examples."""
+"""The parts of `--help` that are kept in one place for all commands: the grouped list of commands, and examples."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ GROUPS: Final = {
     "Other commands": ("demo", "simulate", "schema", "completion", "version", "help"),
     "Run by the service or the chart's pods": ("serve", "secret", "untaint"),
 }
+"""The title of each group in the list of commands, and the commands in that group."""
 
 EXAMPLES: Final = {
     "status": ("skvaller status", "kubectl exec -n skvaller ds/skvaller -c agent -- skvaller status"),
@@ -37,10 +38,11 @@ EXAMPLES: Final = {
         "sudo skvaller install --secret-file secret --seeds 10.0.0.7",
     ),
 }
+"""The example command lines that are printed at the end of a command's help."""
 
 
 def command_list(summaries: Mapping[str, str]) -> str:
-    """The commands under the titles of their groups, each with its summary."""
+    """Format the list of commands by group. `summaries` maps each command to its one-line help."""
     return "\n".join(
         f"{title}:\n" + "".join(f"  {name:12}{summaries[name]}\n" for name in names) for title, names in GROUPS.items()
     )

@@ -16,13 +16,16 @@ if TYPE_CHECKING:
 
 
 class Parser(argparse.ArgumentParser):
-    """The parser of the program and of each command. Only the program's has `commands` and `summaries`."""
+    """The class of the top-level parser and of each command's parser.
+
+    Only the top-level parser sets `commands` (the names of all commands) and `summaries` (their one-line help).
+    """
 
     commands: Collection[str] = ()
     summaries: Mapping[str, str] | None = None
 
     def format_help(self) -> str:
-        """The commands by task, or the help of one command with its examples."""
+        """Return the grouped list of commands or, for a command's parser, that command's help with examples."""
         if self.summaries:
             return (
                 f"usage: {self.prog} [--help] [--version] COMMAND ...\n\n{self.description}\n\n"
@@ -33,10 +36,10 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> Any:  # type: ignore[override]
         """Parse the arguments, and exit if a command, flag or argument is unknown."""
-        words = sys.argv[1:] if args is None else list(args)
-        if self.commands and words and not words[0].startswith("-") and words[0] not in self.commands:
-            self.error(f"unknown command {words[0]!r}{question(words[0], self.commands)}")
-        options, unknown = super().parse_known_args(words, namespace)
+        argv = sys.argv[1:] if args is None else list(args)
+        if self.commands and argv and not argv[0].startswith("-") and argv[0] not in self.commands:
+            self.error(f"unknown command {argv[0]!r}{question(argv[0], self.commands)}")
+        options, unknown = super().parse_known_args(argv, namespace)
         if unknown:
             flag = unknown[0].partition("=")[0]
             self.error(
@@ -47,7 +50,7 @@ class Parser(argparse.ArgumentParser):
         return options, unknown
 
     def error(self, message: str) -> NoReturn:
-        """Exit with a short message. argparse would print the usage, which for `serve` fills the screen."""
+        """Exit with a short message. argparse would also print the usage text, which can fill the screen."""
         self.exit(2, f"{self.prog}: {message}\nSee `{self.prog} --help`.\n")
 
 

@@ -1,4 +1,7 @@
-"""`skvaller prefetch`: have nodes fetch images before a pod needs them."""
+"""`skvaller prefetch`: make nodes fetch images before a pod needs them.
+
+A *rollout* is the agent's record of one such command, with the progress of each node.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 INTERVAL_S: Final = 0.5
+"""The interval at which --wait polls the agent."""
 RESTART_S_MAX: Final = 60.0
-"""How long --wait waits for an agent that restarts, and for it to find the other nodes again."""
+"""The maximum time that --wait allows a restarting agent to come back and find the other nodes again."""
 ENDED: Final = ("done", "failed", "late")
+"""The final states of a node in a rollout. A node is `late` if it did not finish before the timeout."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -94,7 +99,11 @@ def _query(options: argparse.Namespace) -> dict[str, str]:
 
 
 def _proof(options: argparse.Namespace) -> Callable[[str, str], Mapping[str, str]]:
-    """Sends both credentials, because only the agent knows whether the push token covers these images."""
+    """Return a function that builds the authorization headers for a request's method and path.
+
+    The headers carry both the push token and the signature made with the cluster secret, as far as they are available.
+    Only the agent knows whether the push token is enough for the requested images.
+    """
     from mirror.admin.api.command_auth import TOKEN_HEADER
 
     prove, token = make_proof(options.agent, options.secret_file), "" if options.secret_file else environment_token()
@@ -121,7 +130,10 @@ def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any
 
 
 def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) -> dict[str, Any]:
-    """The current state of a rollout. If the agent has restarted and forgotten it, the command is sent again."""
+    """Fetch the current state of a rollout. `until` is the time at which --timeout expires.
+
+    If the agent has restarted and forgotten the rollout, send the prefetch command again.
+    """
     deadline = min(until, time.monotonic() + RESTART_S_MAX)
     nodes = {node["name"] for node in rollout["nodes"]}
     while True:
@@ -141,7 +153,10 @@ def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) 
 
 
 def _with_lost(rollout: dict[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the nodes that a restarted agent has not found again, so that they do not count as done."""
+    """Add the nodes of `before` that are missing from `rollout` because a restarted agent has not found them again.
+
+    Those that had not finished are marked as late. Otherwise the command could report success without them.
+    """
     found = {node["name"] for node in rollout["nodes"]}
     lost = [node for node in before["nodes"] if node["name"] not in found]
     late = {"state": "late", "reason": "it has left the cluster"}
@@ -149,7 +164,7 @@ def _with_lost(rollout: dict[str, Any], before: Mapping[str, Any]) -> dict[str, 
 
 
 def share(nodes: Sequence[Mapping[str, Any]]) -> float:
-    """The overall progress from 0 to 1, with the same weight for every node."""
+    """Return the overall progress from 0 to 1, with the same weight for every node."""
     shares = [
         1.0 if node["state"] in ENDED else node["bytes_done"] / node["bytes_total"] if node["bytes_total"] else 0.0
         for node in nodes
@@ -158,7 +173,7 @@ def share(nodes: Sequence[Mapping[str, Any]]) -> float:
 
 
 def progress_text(nodes: Sequence[Mapping[str, Any]]) -> str:
-    """The number of nodes that have finished, and the bytes fetched so far."""
+    """Describe how many nodes have finished, and how many bytes have been fetched so far."""
     ended = sum(node["state"] in ENDED for node in nodes)
     return f"{ended} of {len(nodes)} nodes, {size_text(sum(node['bytes_done'] for node in nodes))}"
 
@@ -178,8 +193,8 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
         if node["state"] in {"failed", "late"}:
             yield printable(f"{node['name']}: {node['state']}: {node['reason']}")
     if running := sum(node["state"] not in ENDED for node in nodes):
-        asked = "1 node was asked" if running == 1 else f"{running} nodes were asked"
-        yield f"{asked}; `skvaller prefetch` shows the progress"
+        started_text = "1 node was asked" if running == 1 else f"{running} nodes were asked"
+        yield f"{started_text}; `skvaller prefetch` shows the progress"
 
 
 def overview_lines(view: Mapping[str, Any]) -> Iterator[str]:
@@ -192,7 +207,7 @@ def overview_lines(view: Mapping[str, Any]) -> Iterator[str]:
 
 
 def node_rows(view: Mapping[str, Any], *, only_open: bool = False) -> Iterator[list[str]]:
-    """Rows of node, image, state and progress, starting with this node. `only_open` omits successful jobs."""
+    """Yield rows of node, image, state and progress, starting with this node. `only_open` omits successful jobs."""
     for node in [{"name": "this node", "images": view.get("here", ())}, *view.get("nodes", ())]:
         for each in node["images"]:
             if not (only_open and each["state"] in {"present", "done"}):

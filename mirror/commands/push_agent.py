@@ -29,7 +29,10 @@ def declare(
     summary: str,
     more: str,
 ) -> argparse.ArgumentParser:
-    """Declare a command whose errors end it with a message and exit code 1."""
+    """Declare a command that calls `run`. If `run` raises an expected error, the command prints it and exits with 1.
+
+    `summary` is the one-line help. The command's description is `summary` followed by `more`.
+    """
     parser = commands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}. {more}")
     parser.set_defaults(run=partial(_run, run))
     return parser
@@ -41,7 +44,7 @@ def add_token_option(parser: argparse.ArgumentParser) -> None:
 
 
 def pushed_view(options: argparse.Namespace) -> Any:
-    """The agent's list of pushed images. Raises `AgentError`, also if push is off."""
+    """Request the list of pushed images from the agent. Raises `AgentError` if that fails or if push is off."""
     view = ask_agent(options.agent, "pushed")
     if not view["registries"]:
         raise AgentError("this agent does not accept pushes; set push = true (in the chart: push.enabled)")
@@ -49,7 +52,7 @@ def pushed_view(options: argparse.Namespace) -> Any:
 
 
 def push_client(options: argparse.Namespace) -> RegistryClient:
-    """A client whose token the agent has accepted."""
+    """Create a client for the agent's registry API, and check that the agent accepts the push token."""
     from mirror.push.client import RegistryClient
 
     client = RegistryClient(options.agent, push_token(options))
@@ -58,7 +61,11 @@ def push_client(options: argparse.Namespace) -> RegistryClient:
 
 
 def push_token(options: argparse.Namespace) -> str:
-    """The push token from --secret-file, the environment or this machine's secret, in that order."""
+    """Return the push token.
+
+    It is derived from --secret-file if that flag is set. Otherwise it is read from the environment or, failing that,
+    derived from the secret of this machine's agent.
+    """
     from mirror.push.token import PushTokens
 
     if options.secret_file is None and (token := environment_token()):
@@ -69,7 +76,11 @@ def push_token(options: argparse.Namespace) -> str:
 
 
 def cluster_name(text: str, registries: Sequence[str]) -> Name:
-    """An image's name in the cluster. If its registry is not in `registries`, it moves to the first of them."""
+    """Return the name that the image `text` has in the cluster.
+
+    `registries` lists the registries that accept pushes. An image of any other registry is renamed into the first one
+    in the list, so `app:dev` becomes `skvaller.internal/app:dev`.
+    """
     from mirror.push.catalog import Name
 
     repository, reference = parse_image_name(text)
@@ -81,7 +92,10 @@ def cluster_name(text: str, registries: Sequence[str]) -> Name:
 
 
 def listed_name(text: str, view: Mapping[str, Any]) -> Name:
-    """Like `cluster_name`, but a listed name stays as it is: its registry may have left `push_registries`."""
+    """Like `cluster_name`, but return `text` unchanged if it is in the list of pushed images.
+
+    The registry of such an image may have been removed from `push_registries` since the image was pushed.
+    """
     from mirror.push.catalog import Name
 
     is_listed = any(each["name"] == text for each in view["images"])
@@ -89,7 +103,7 @@ def listed_name(text: str, view: Mapping[str, Any]) -> Name:
 
 
 def platforms_text(platforms: Iterable[str]) -> str:
-    """Platforms for a message, without those of attestations."""
+    """Join platforms for a message. Omits `unknown/...`, the placeholder platform of attestation manifests."""
     return ", ".join(dict.fromkeys(each for each in platforms if each and not each.startswith("unknown/")))
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mirror.push.client import RegistryClient
 
 REMOVALS_AT_ONCE: Final = 64
-"""Removals run in parallel, because each mostly waits for gossip."""
+"""The maximum number of concurrent removals. They run concurrently because each mostly waits for gossip."""
 _WILDCARD: Final = re.compile(r"[*?]")
 
 
@@ -58,7 +58,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _seconds(text: str) -> int:
-    if not re.fullmatch(DURATION, text):  # a bare 30 is probably meant as days, and would remove nearly everything
+    # A unit is required. A bare 30 is probably meant as days, but as seconds it would remove nearly everything.
+    if not re.fullmatch(DURATION, text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration with a unit, such as 90m, 12h or 30d")
     return round(read_duration(text))
 
@@ -73,24 +74,28 @@ def _remove(options: argparse.Namespace) -> int:
         print("no pushed image matches; see `skvaller images`", file=sys.stderr)
     for line in _skipped(view, words, names, options.older_than):
         print(printable(line), file=sys.stderr)
-    meant = _affected_images(view)
+    affected = _affected_images(view)
     for name in names:
-        for each in (each for each in meant.get(name, ()) if each.get("in_use")):
+        for each in (each for each in affected.get(name, ()) if each.get("in_use")):
             outcome = f"new pods can pull it only as {name.repository}@{each['digest']}, until it is unused"
             if isinstance(name.reference, Digest):
                 outcome = "without it, nodes cannot pull it for new pods"
             print(printable(f"warning: {each['name']} is in use by a container; {outcome}"), file=sys.stderr)
         if client is None:
-            if name not in meant:
+            if name not in affected:
                 raise AgentError(f"{name} was not pushed; see `skvaller images`")
-            print("\n".join(f"would remove {each['name']}" for each in meant[name]))
+            print("\n".join(f"would remove {each['name']}" for each in affected[name]))
     if client is not None:
-        _remove_all(client, names, meant)
+        _remove_all(client, names, affected)
     return 0
 
 
-def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Name, Sequence[Any]]) -> None:
-    """Remove images before their referrers, so that a failure leaves none unsigned. Stop after the first failure."""
+def _remove_all(client: RegistryClient, names: Sequence[Name], affected: Mapping[Name, Sequence[Any]]) -> None:
+    """Remove the names. After a failure, start no more removals, and raise that failure.
+
+    Images are removed before their referrers (such as signatures), so that a failure cannot leave an image without its
+    signature. `affected` is the result of `_affected_images`.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from mirror.push.client import RegistryError
@@ -104,17 +109,18 @@ def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Na
         try:
             client.remove(name)
         except RegistryError as error:
-            if not (name in meant and error.status == 404):  # a listed referrer was removed with its subject
+            # A 404 for a listed name is no failure: a referrer disappears together with the image that it refers to.
+            if not (name in affected and error.status == 404):
                 failures.append(error)
                 return False
         return True
 
-    def remove_together(some: list[Name]) -> None:
-        for name, is_removed in zip(some, threads.map(remove, some), strict=True):
+    def remove_together(batch: list[Name]) -> None:
+        for name, is_removed in zip(batch, threads.map(remove, batch), strict=True):
             if is_removed:
                 print(f"removed {name}", flush=True)
 
-    referrers = {name for name in names if any(map(subject_of, meant.get(name, ())))}
+    referrers = {name for name in names if any(map(subject_of, affected.get(name, ())))}
     threads = ThreadPoolExecutor(REMOVALS_AT_ONCE)
     try:
         remove_together([name for name in names if name not in referrers])
@@ -128,7 +134,7 @@ def _remove_all(client: RegistryClient, names: Sequence[Name], meant: Mapping[Na
 def _skipped(
     view: Mapping[str, Any], words: Sequence[str], names: Sequence[Name], older_than_s: int | None
 ) -> Iterator[str]:
-    """Messages about the images that a pattern skips only because it does not name their registry."""
+    """Yield messages about the images that a pattern skips only because the pattern does not name their registry."""
     for registry in sorted({each["name"].partition("/")[0] for each in view["images"]} - {view["registries"][0]}):
         for pattern in (f"{registry}/{each}" for each in words if _WILDCARD.search(each)):
             if count := len(set(select_names(view, [pattern], [], older_than_s)).difference(names)):
@@ -138,7 +144,12 @@ def _skipped(
 def select_names(
     view: Mapping[str, Any], words: Sequence[str], repositories: Sequence[str], older_than_s: int | None
 ) -> list[Name]:
-    """Select pushed images by names and patterns (`words`), by repository, and by age."""
+    """Select pushed images from `view`, the agent's list.
+
+    - `words` has image names and wildcard patterns.
+    - `repositories` selects all images in those repositories.
+    - `older_than_s`, if set, limits the result to images that are at least that old and not in use.
+    """
     from mirror.push.catalog import Name
     from mirror.push.saving import subject_of
 
@@ -155,23 +166,29 @@ def select_names(
         or any(_matches(name, each, view["registries"]) for each in patterns)
     ]
     if older_than_s is not None:
-        # A referrer counts as being as old as its subject, and is removed with it.
+        # A referrer is not selected by its own age, because it is removed together with the image that it refers to.
+        # The exception is an orphan, whose image is already gone.
         before = view["now"] - older_than_s
         kept = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
         old = {name for name, each in listed.items() if each["pushed_at"] <= before} - kept
         named, chosen = [], [name for name in (*named, *chosen) if name in old]
-    # Removing a digest removes its tags too. So keep a digest that only matched a pattern if one of its tags stays.
+    # Removing an image by its digest also removes all its tags. So if one of those tags is to stay, drop the digest
+    # from the selection, unless the user named the digest explicitly.
     staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *chosen}}
     chosen = [name for name in chosen if (name.repository, str(name.reference)) not in staying]
     return list(dict.fromkeys([*named, *chosen]))
 
 
 def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:
-    """Whether a name matches. A pattern without a tag matches repositories, and one without a registry short names."""
+    """Whether a name matches a wildcard pattern.
+
+    A pattern without a tag or digest is compared with the repository only. A pattern without a registry is compared
+    with the repository's short names.
+    """
     full, *short = _repository_texts(name, registries)
     first, slash, _ = pattern.partition("/")
     has_reference = "@" in pattern or ":" in pattern.rpartition("/")[2]
-    # In 'app:*' the colon begins a tag. It must not match the one in a digest.
+    # In 'app:*' the colon begins a tag, so it must not match the colon in 'app@sha256:...'.
     if has_reference and isinstance(name.reference, Digest) != ("@" in pattern):
         return False
     reference = str(name).removeprefix(full) if has_reference else ""
@@ -179,20 +196,20 @@ def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:
 
 
 def _repository_texts(name: Name, registries: Sequence[str]) -> list[str]:
-    """A repository's full name, followed by the short names that refer to it."""
+    """Return the full name of the repository, followed by the short names (without a registry) that refer to it."""
     repository = name.repository
     short = {repository.name, repository.name.removeprefix("library/") if repository.registry == DOCKER_HUB else ""}
-    meant = (each for each in sorted(short) if each and cluster_name(each, registries).repository == repository)
-    return [str(repository), *meant]
+    affected = (each for each in sorted(short) if each and cluster_name(each, registries).repository == repository)
+    return [str(repository), *affected]
 
 
 def _affected_images(view: Mapping[str, Any]) -> dict[Name, list[Mapping[str, Any]]]:
-    """For each tag and digest, the listed images that removing it would remove."""
+    """Map each tag and digest name to the listed images that would be removed with that name."""
     from mirror.push.catalog import Name
 
-    meant: dict[Name, list[Mapping[str, Any]]] = {}
+    affected: dict[Name, list[Mapping[str, Any]]] = {}
     for each in view["images"]:
         repository, reference = parse_image_name(each["name"])
-        for either in {reference, Digest.parse(each["digest"])}:
-            meant.setdefault(Name(repository, either), []).append(each)
-    return meant
+        for tag_or_digest in {reference, Digest.parse(each["digest"])}:
+            affected.setdefault(Name(repository, tag_or_digest), []).append(each)
+    return affected

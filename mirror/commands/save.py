@@ -62,7 +62,7 @@ def _save(options: argparse.Namespace) -> int:
 
 
 def _select(text: str, view: Mapping[str, Any]) -> list[Name]:
-    """The names that an argument selects. A pattern covers all registries, so that a backup misses nothing."""
+    """Return the names that one argument selects. A pattern covers all registries, so that a backup misses nothing."""
     if not {"*", "?"} & set(text):
         return [listed_name(text, view)]
     registries = {each["name"].partition("/")[0] for each in view["images"]}
@@ -76,7 +76,10 @@ def _select(text: str, view: Mapping[str, Any]) -> list[Name]:
 
 @contextmanager
 def _output(path: Path | None) -> Iterator[IO[bytes]]:
-    """Standard output, a device, a pipe, or a file that is replaced only by a complete archive."""
+    """Open the destination of the archive, which is standard output if `path` is None.
+
+    A device or a pipe is written directly. A regular file is replaced only when the archive is complete.
+    """
     if path is None:
         yield sys.stdout.buffer
     elif path.exists() and (not path.is_file() or _is_descriptor(path)):
@@ -88,12 +91,18 @@ def _output(path: Path | None) -> Iterator[IO[bytes]]:
 
 
 def _is_descriptor(path: Path) -> bool:
-    """Whether a path such as /dev/stdout refers to an open file. Its reader would not see a file that replaces it."""
+    """Whether the path refers to an open file descriptor, as /dev/stdout does.
+
+    Such a file must be written in place. The process that holds the descriptor would not see a replacement.
+    """
     return any(each.parent.resolve() == Path("/dev/fd").resolve() for each in _links(path))
 
 
 def _links(path: Path) -> list[Path]:
-    """A path and the targets of its links. Directories stay as written: /proc/PID/root would resolve to our root."""
+    """Return `path`, followed by each target in its chain of symbolic links.
+
+    Links in the directory part are not resolved, because /proc/PID/root would resolve to this process's own root.
+    """
     paths = [path]
     while paths[-1].is_symlink() and len(paths) <= LINKS_MAX:
         paths.append(paths[-1].parent / paths[-1].readlink())
@@ -109,7 +118,7 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
     try:
         with os.fdopen(descriptor, "wb") as file:
             if old:
-                with suppress(OSError):  # under another owner or group, the file stays private
+                with suppress(OSError):  # if the owner cannot be set, the file keeps the private mode 0600
                     os.fchown(descriptor, old.st_uid, old.st_gid)
                     os.fchmod(descriptor, stat.S_IMODE(old.st_mode))
             yield file

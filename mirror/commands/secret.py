@@ -1,4 +1,7 @@
-"""`skvaller secret`: copy the cluster secret from a Kubernetes Secret to a file, creating it first if it is empty."""
+"""`skvaller secret`: copy the cluster secret from a Kubernetes Secret to a file.
+
+If the Kubernetes Secret has no value yet, the command first generates one and stores it there.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def _run(options: argparse.Namespace) -> int:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
     secret = asyncio.run(_until_done(KubernetesApi(os.environ), options.name, options.key))
-    options.output.unlink(missing_ok=True)  # left over if the pod was restarted
+    options.output.unlink(missing_ok=True)  # an old file remains if the pod was restarted
     with os.fdopen(os.open(options.output, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "wb") as file:
         file.write(secret)
     return 0
@@ -61,9 +64,9 @@ async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
 
 
 async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:
-    """Read the secret, or create it. Concurrent callers all get the same one.
+    """Return the value of `key` in the Secret `name`, after generating and storing one if there is none.
 
-    Raises `mirror.p2p.discovery.kubernetes.ApiError`.
+    Concurrent callers all get the same value. Raises `mirror.p2p.discovery.kubernetes.ApiError`.
     """
     import base64
     import secrets

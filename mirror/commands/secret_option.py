@@ -1,7 +1,7 @@
-"""How every command finds its credentials.
+"""Finds the credentials for commands that need them.
 
-`--secret-file` comes first. Without it, a command uses the push token in the environment if that is enough, and
-otherwise the secret file that this machine's agent is configured with.
+`--secret-file` takes precedence. Without that flag, a command that accepts the push token looks for it in the
+environment. The last choice is the secret file that this machine's agent is configured with.
 """
 
 from __future__ import annotations
@@ -21,18 +21,22 @@ if TYPE_CHECKING:
     from gossip import ClusterSecret
 
 TOKEN_VARIABLE: Final = "SKVALLER_PUSH_TOKEN"  # noqa: S105 (its name)
+"""The environment variable that holds the push token."""
 
 
 def add_secret_option(
     parser: argparse.ArgumentParser, when: str = "if the agents require it (commands_need_secret)"
 ) -> None:
-    """Declare the option."""
+    """Declare --secret-file. `when` is the part of the help text that says when the secret is needed."""
     help_text = f"the cluster secret, {when} [default: the secret_file of this machine's agent]"
     parser.add_argument("--secret-file", type=Path, metavar="FILE", help=help_text)
 
 
 def find_secret(secret_file: Path | None) -> ClusterSecret | None:
-    """The secret in that file or else in the configured one; None if there is neither. Raises `AgentError`."""
+    """Read the secret from `secret_file`, or else from the file that this machine's agent is configured with.
+
+    Returns None if no file is named in either place. Raises `AgentError` if the file cannot be used.
+    """
     from gossip import ClusterSecret, ConfigError
 
     file = secret_file or installed.secret_file()
@@ -43,7 +47,7 @@ def find_secret(secret_file: Path | None) -> ClusterSecret | None:
 
 
 def environment_token() -> str:
-    """The push token in the environment; empty if there is none. Raises `AgentError`."""
+    """Return the push token from the environment, or "" if it is not set. Raises `AgentError` if it is malformed."""
     token = os.environ.get(TOKEN_VARIABLE, "").strip("\ufeff \t\r\n")
     if not (token.isascii() and token.isprintable()):
         raise AgentError(f"{TOKEN_VARIABLE} is not a push token; `skvaller token` prints one")
@@ -53,14 +57,15 @@ def environment_token() -> str:
 def make_proof(agent: str, secret_file: Path | None) -> Callable[[str, str], Mapping[str, str]] | None:
     """Return a function that signs a command with the cluster secret, or None if the user cannot read the secret.
 
-    Raises `AgentError` if `secret_file` is passed and cannot be used.
+    The function takes a request's method and path, and returns the headers to add. Raises `AgentError` if `secret_file`
+    is passed and cannot be used.
     """
     try:
         secret = find_secret(secret_file)
     except AgentError:
         if secret_file is not None:
             raise
-        secret = None  # usually only root can read the configured file, and the agent may need no proof
+        secret = None  # usually only root can read the configured file, and the agent may not require a signature
     if secret is None:
         return None
 

@@ -28,12 +28,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 LOADING_S_MAX: Final = 2.0
-"""Importing the agent takes about 0.2 s of CPU. If it takes longer than this, the agent has very little CPU."""
+"""The import time above which the agent is assumed to have very little CPU. Normally imports take about 0.2 s."""
 
 ARENA_MAX: Final = -8
+"""mallopt(3)'s M_ARENA_MAX: the parameter that limits the number of heaps."""
 TRIM_THRESHOLD: Final = -1
+"""mallopt(3)'s M_TRIM_THRESHOLD: the parameter for how much free memory the heap keeps."""
 MMAP_THRESHOLD: Final = -3
-"""Parameters of mallopt(3)."""
+"""mallopt(3)'s M_MMAP_THRESHOLD: the parameter for the size from which an allocation gets its own mapping."""
 
 log = logging.getLogger(__name__)
 
@@ -64,23 +66,23 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _default_text(setting: Field[Any]) -> str:
     default = setting.default if setting.default_factory is MISSING else setting.default_factory()
     if isinstance(default, tuple):
-        shown = " ".join(default)
+        text = " ".join(default)
     elif isinstance(default, bool):
-        shown = str(default).lower()
+        text = str(default).lower()
     elif isinstance(default, int | float):
-        shown = f"{default / 10**9:g}G" if default and setting.metadata["parse"] is read_size else f"{default:g}"
+        text = f"{default / 10**9:g}G" if default and setting.metadata["parse"] is read_size else f"{default:g}"
     else:
-        shown = str(default or "")
-    return f" [default: {shown}]" if shown else ""
+        text = str(default or "")
+    return f" [default: {text}]" if text else ""
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run until SIGTERM."""
+    """Run the agent until it is stopped or, with --check, only validate the settings. Returns the exit code."""
     flags = {setting.name: getattr(options, setting.name) for setting in fields(Settings) if setting.name in options}
     config = options.config or read_variable(os.environ, CONFIG_VARIABLE)
     file = Path(config) if config else None
     read = partial(load, flags, os.environ, file)
-    if getattr(options, "check", False):  # programs written for earlier releases pass options without it
+    if getattr(options, "check", False):  # callers written for earlier releases pass options without `check`
         return _check(read)
     settings = read()
 
@@ -122,11 +124,13 @@ def _check(read: Callable[[], Settings]) -> int:
 
 
 def _tune_heap() -> None:
-    """Make all threads share one heap. glibc would create one per thread, whose free memory the others cannot use.
+    """Make all threads share one heap, and make that heap keep some free memory.
 
-    The heap also keeps some free memory. Otherwise the kernel would have to map new pages for each TLS buffer.
+    By default glibc creates a heap per thread, and one thread cannot reuse the free memory of another. Keeping free
+    memory saves the kernel from mapping new pages for each TLS buffer.
     """
-    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:  # other C libraries have one heap, or none
+    # other C libraries have one heap, or no mallopt
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         mallopt(ARENA_MAX, 1)
         mallopt(MMAP_THRESHOLD, 4 * 1024 * 1024)
         mallopt(TRIM_THRESHOLD, 8 * 1024 * 1024)
@@ -134,8 +138,8 @@ def _tune_heap() -> None:
 
 def _raise_descriptor_limit() -> None:
     """Raise the limit on open files to the hard limit. One listener alone can need more than the usual 1024."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:

@@ -27,8 +27,9 @@ USAGE_ERROR: Final = 2
 INTERRUPTED: Final = 130
 PLOT_SUFFIX: Final = ".svg"
 REDRAW_S: Final = 0.5
+"""The interval between progress updates on a terminal."""
 LOG_S: Final = 15.0
-"""How often progress is shown on a terminal, and in a file."""
+"""The interval between progress lines when standard error is not a terminal."""
 
 DESCRIPTION = """\
 Simulate a cluster with the agents' own gossip code. The report shows how long changes
@@ -203,9 +204,10 @@ def _simulate(run: Run, scenario: Scenario) -> None:
 
 
 class _Progress:
-    """Shows the progress and the remaining time: on one changing line on a terminal, otherwise on occasional lines.
+    """Shows the progress and the remaining time. A terminal gets one changing line, and a file gets occasional lines.
 
-    The first estimate is based on timings from another machine.
+    `total` is the estimated run time in seconds, based on timings from another machine. Later estimates use the speed
+    that is measured during this run.
     """
 
     def __init__(self, stream: TextIO, total: float) -> None:
@@ -217,7 +219,10 @@ class _Progress:
         print(f"this may take {_duration(total)}", file=stream, flush=True)
 
     def show(self, what: str, done: float) -> None:
-        """Show that `done` of the total work is finished, unless the last update was too recent."""
+        """Update the display, unless the last update was too recent.
+
+        `what` describes the simulated time so far. `done` is the finished work, in the same unit as `total`.
+        """
         now = time.monotonic()
         if now < self._next_at:
             return
@@ -237,7 +242,7 @@ def _duration(seconds: float) -> str:
 
 
 def _numbers(count: int) -> Callable[[str], Sequence[float]]:
-    """A parser for `count` non-negative numbers separated by colons, as in `AT:FOR:NODES`."""
+    """Return a parser for `count` non-negative numbers separated by colons, as in `AT:FOR:NODES`."""
 
     def read(text: str) -> Sequence[float]:
         try:

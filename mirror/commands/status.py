@@ -51,7 +51,10 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def image_counts(agent: str) -> dict[str, int] | None:
-    """The number of images in the `cluster` and `here`, or None if the agent does not report them."""
+    """Return the numbers of images in the cluster and on this node, under the keys `cluster` and `here`.
+
+    Returns None if the agent does not report these numbers.
+    """
     with suppress(AgentError, KeyError):  # agents of earlier releases have no counts
         return dict(ask_agent(agent, "images", counts="")["counts"])
     return None
@@ -91,7 +94,7 @@ def _traffic_rows(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         by_source[_SOURCES.get(source, source)] += size
     sources = ", ".join(f"{size_text(size)} from {source}" for source, size in by_source.most_common() if size)
     yield "pulled", sources or "nothing since the agent started"
-    repeated = status.get("repeated_bytes", 0)  # served for a prefetch, and again for the pull
+    repeated = status.get("repeated_bytes", 0)  # bytes served twice: for a prefetch, and again for the pull
     if (total := by_source.total() - repeated) > 0:
         saved = max(0, total - status["upstream_bytes"])
         once = f" ({size_text(repeated)} were prefetched, then pulled, and count once)" if repeated else ""

@@ -33,12 +33,12 @@ def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
 
 
 def count_text(count: int, noun: str) -> str:
-    """A count with a noun whose plural ends in s: 1 node, 2 nodes."""
+    """Format a count with a noun whose plural ends in s, such as "1 node" or "2 nodes"."""
     return f"{count} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def duration_text(seconds: float) -> str:
-    """A duration in its two largest units: 3 d 4 h, 5 min 2 s."""
+    """Format a duration in at most two units, such as "3 d 4 h" or "5 min 2 s"."""
     whole = int(seconds)
     days, hours, minutes = whole // 86400, whole // 3600 % 24, whole // 60 % 60
     if days:

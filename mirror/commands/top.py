@@ -20,10 +20,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 INTERVAL_S: Final = 1.0
+"""The interval at which the screen is refreshed."""
 PULLS_SHOWN: Final = 12
+"""The maximum number of recent responses on the screen."""
 PREFETCHES_SHOWN: Final = 8
+"""The maximum number of prefetch jobs on the screen."""
 SLOW_S: Final = 1.0
-"""For a response that took at least this long, the line says where the time went."""
+"""The duration from which a response counts as slow. The line of a slow response says what it waited for."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -46,7 +49,7 @@ def _run(options: argparse.Namespace) -> int:
 
     console = Console(highlight=False)
     try:
-        view = _ask(options.agent)
+        view = _fetch_views(options.agent)
         if options.json:
             print(json.dumps(view, indent=2))
         elif not console.is_terminal:
@@ -56,16 +59,16 @@ def _run(options: argparse.Namespace) -> int:
                 while True:
                     live.update(Text("\n".join(top_lines(view)), no_wrap=True, overflow="ellipsis"), refresh=True)
                     time.sleep(INTERVAL_S)
-                    view = _ask(options.agent)
+                    view = _fetch_views(options.agent)
     except AgentError as error:
         complain(error)
         return 1
     return 0
 
 
-def _ask(agent: str) -> dict[str, Any]:
-    questions = ("status", "transfers", "pulls")
-    view = {question: ask_agent(agent, question) for question in questions} | {"image_counts": image_counts(agent)}
+def _fetch_views(agent: str) -> dict[str, Any]:
+    view_names = ("status", "transfers", "pulls")
+    view = {view_name: ask_agent(agent, view_name) for view_name in view_names} | {"image_counts": image_counts(agent)}
     try:
         return view | {"prefetch": ask_agent(agent, "prefetch")}
     except AgentError:  # an agent of an earlier release
@@ -73,7 +76,7 @@ def _ask(agent: str) -> dict[str, Any]:
 
 
 def top_lines(view: dict[str, Any]) -> Iterator[str]:
-    """Format the status, the transfers, the open prefetch jobs and the latest pulls."""
+    """Format the status, the transfers, the unfinished or failed prefetch jobs, and the latest pulls."""
     yield from status_lines(view["status"], view.get("image_counts"))
     yield ""
     yield from transfer_lines(view["transfers"])
@@ -92,7 +95,11 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _wait_text(pull: dict[str, Any]) -> str:
-    """Which side a slow response waited for, if that took most of its time. Network delays count towards that side."""
+    """Describe whether a slow response waited for its source or for its client.
+
+    Returns "" if the response was fast, or if no single wait took more than half of its time. A slow network counts as
+    waiting for the source or the client at the other end.
+    """
     duration_s, source_s = pull["duration_s"], pull.get("source_s")
     if duration_s < SLOW_S or source_s is None:
         return ""
@@ -102,5 +109,5 @@ def _wait_text(pull: dict[str, Any]) -> str:
         f"more bytes from {source}": source_s,
         f"{pull['reader'] or 'the client'} to read it": duration_s - pull["seconds"] - source_s,
     }
-    whom = max(waits, key=lambda each: waits[each])
-    return f"; waited {waits[whom]:.2f} s for {whom}" if waits[whom] > duration_s / 2 else ""
+    longest = max(waits, key=lambda each: waits[each])
+    return f"; waited {waits[longest]:.2f} s for {longest}" if waits[longest] > duration_s / 2 else ""

@@ -61,5 +61,5 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
 
 
 def progress_text(done: int, size: int | None) -> str:
-    """Progress as text: 12.0 MB of 31.4 MB (38%)."""
+    """Format progress, such as "12.0 MB of 31.4 MB (38%)". If the size is unknown, only `done` is shown."""
     return f"{size_text(done)} of {size_text(size)} ({done / size:.0%})" if size else size_text(done)

@@ -1,4 +1,7 @@
-"""`skvaller untaint`: remove a startup taint from this node once its agent responds, or has prefetched its images."""
+"""`skvaller untaint`: remove a startup taint from this Kubernetes node once the node's agent responds.
+
+With --prefetched, the command also waits until the agent has prefetched the images for a new node.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ if TYPE_CHECKING:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 TURN_S: Final = 2.0
-"""The time between attempts to reach the agent and the Kubernetes API."""
+"""The time between attempts to reach the agent and the Kubernetes API, and the timeout for the agent's response."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -80,7 +83,10 @@ async def _is_up(mirror: str) -> bool:
 
 
 async def _is_warm(mirror: str) -> bool:
-    """Whether the agent has prefetched the images for a new node. An agent too old to prefetch only has to respond."""
+    """Whether the agent has finished prefetching the images for a new node.
+
+    An agent of a release without prefetching answers 404. For such an agent, it is enough that it accepts pulls.
+    """
     status, body = await _get(f"{mirror}/-/prefetch?here")
     if status == 404:
         return await _is_up(mirror)
@@ -88,7 +94,7 @@ async def _is_warm(mirror: str) -> bool:
 
 
 async def _get(url: str) -> tuple[int, bytes]:
-    """The status and body of a GET. The status is 0 if there was no response."""
+    """Send a GET request, and return the status and the body. The status is 0 if there was no response."""
     import aiohttp
 
     from mirror.core.content.aiohttp_response import CLIENT_ERRORS
@@ -109,13 +115,13 @@ async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
     path = f"/api/v1/nodes/{node}"
     document = await api.call("GET", path)
     taints: list[dict[str, Any]] = document.get("spec", {}).get("taints") or []
-    left = [taint for taint in taints if taint.get("key") != key]
-    if len(left) == len(taints):
+    remaining = [taint for taint in taints if taint.get("key") != key]
+    if len(remaining) == len(taints):
         return False
     patch = [
         # The patch fails if another client has changed the node since it was read.
         {"op": "test", "path": "/metadata/resourceVersion", "value": document["metadata"]["resourceVersion"]},
-        {"op": "replace", "path": "/spec/taints", "value": left},
+        {"op": "replace", "path": "/spec/taints", "value": remaining},
     ]
     await api.call("PATCH", path, patch, "application/json-patch+json")
     return True

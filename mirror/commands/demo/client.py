@@ -1,7 +1,7 @@
 """A client that pulls an image like a container runtime, and records where each object came from.
 
-The order is containerd's: a HEAD for the tag, then by digest the manifest, the configuration, and the layers, three at
-a time. Every object is hashed as it arrives.
+It sends requests in the same order as containerd. A HEAD request resolves the tag. Then it downloads the manifest, the
+configuration and the layers by digest, three layers at a time. Every object is hashed as it arrives.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ class PullError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """A downloaded object: its role in the image, its size, the time that it took, and its source.
+    """A downloaded object.
 
-    `right` is True if it has the expected digest and size.
+    - `name` is its role in the image, such as "manifest" or "layer 2".
+    - `source` is the kind of source that the agent reported, such as "upstream", "peer" or "store".
+    - `holder` is the name of the peer that served the object, or "".
+    - `right` is True if the object has the expected digest and size.
     """
 
     name: str
@@ -56,15 +59,15 @@ class Progress(Protocol):
     """Receives the progress of a pull."""
 
     def begin(self, name: str, size: int) -> None:
-        """An object of `size` bytes is requested."""
+        """Called when the object `name`, which has `size` bytes, is requested."""
         ...
 
     def advance(self, name: str, size: int) -> None:
-        """`size` more bytes of the object have arrived."""
+        """Called when `size` more bytes of the object have arrived."""
         ...
 
     def end(self, fetched: Fetched) -> None:
-        """The whole object has arrived."""
+        """Called when the whole object has arrived."""
         ...
 
 
@@ -113,7 +116,7 @@ class _Pull:
             return await self._fetch(name, Kind.BLOB, Digest.parse(str(descriptor["digest"])), int(descriptor["size"]))
 
     async def _fetch(self, name: str, kind: Kind, digest: Digest, size: int, into: bytearray | None = None) -> Fetched:
-        """Download and hash one object. Its bytes are appended to `into`, or discarded."""
+        """Download and hash one object. Its bytes are appended to `into`, or discarded if `into` is None."""
         self._progress.begin(name, size)
         started = time.perf_counter()
         hasher = digest.hasher()

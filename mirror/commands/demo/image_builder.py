@@ -37,7 +37,7 @@ LAYER_GZIP: Final = "application/vnd.oci.image.layer.v1.tar+gzip"
 NAME_ANNOTATION: Final = "org.opencontainers.image.ref.name"
 
 Layer = Iterable[tuple[str, bytes | Path]]
-"""The files of a layer: a path in the image, and the file's bytes or a real file to copy."""
+"""The files of a layer. Each entry has a path in the image, and either the file's bytes or a file on disk to copy."""
 
 _CREATED = "1970-01-01T00:00:00Z"
 _WRITE_BYTES = 1024 * 1024
@@ -50,14 +50,16 @@ def build_image(
     *,
     gzip_level: int | None = 1,
 ) -> Descriptor:
-    """Write an image into the directory `layout`, which is created if necessary, and list it as `name` in its index.
+    """Write an image into the directory `layout`, and list it as `name` in the layout's index.
 
-    `platforms` maps each architecture, as Go names it (`amd64`), to its layers, lowest first. A layer may be a
-    generator: it is read once, file by file. Real files keep their executable bit. `gzip_level` is 0 to 9, or None for
-    uncompressed layers.
+    - `layout` is created if necessary.
+    - `name` is taken away from any older image that has it.
+    - `platforms` maps each architecture, as Go names it (`amd64`), to its layers, lowest first. A layer may be a
+      generator, because it is read only once. Files that are copied from disk keep their executable bit.
+    - `gzip_level` is 0 to 9, or None for uncompressed layers.
 
-    Returns the descriptor of the manifest, or of an image index if there are several architectures. An older image
-    loses the name. After an `OSError`, the name is unchanged, and the layers that were already written remain.
+    Returns the descriptor of the manifest, or of an image index if there are several architectures. After an `OSError`,
+    `name` still refers to what it did before, and the layers that were already written remain.
     """
     assert platforms, "an image has at least one architecture"
     blobs = layout / "blobs" / "sha256"

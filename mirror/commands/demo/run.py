@@ -1,11 +1,16 @@
 """Runs `skvaller demo`, which shows Skvaller on one machine and needs only Python.
 
-The demo starts a registry with a newly built image, and a cluster of four agents, all on loopback. A client pulls like
-a container runtime: on node-a (from the registry), on node-b (from node-a), and on node-c after the registry has
-stopped (from both). node-d prefetches the image before the client pulls there. The agents are real `skvaller serve`
-processes.
+The demo starts a registry with a newly built image, and a cluster of four agents, all on loopback. The agents are real
+`skvaller serve` processes. A client then pulls like a container runtime:
 
-`story` has the sequence of events and the checks, `scene` starts and stops the processes, `client` pulls, and `view`
+1. On node-a, which downloads the image from the registry.
+2. On node-b, which downloads it from node-a.
+3. On node-c after the registry has stopped. node-c downloads it from node-a and node-b.
+4. On node-d, which has prefetched the image.
+
+Finally, node-a loads a second image that no registry has, and the client pulls that image on node-d.
+
+The module `story` has this sequence and its checks, `scene` starts and stops the processes, `client` pulls, and `view`
 prints.
 """
 
@@ -25,7 +30,8 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def run_demo(*, once: bool) -> int:
     """Run the demo. The exit code is 0 if every object had the right digest and came from the expected source.
 
-    Without `once`, a successful demo stays up until Ctrl-C. Its processes and files are removed however it ends.
+    Unless `once` is set, the agents of a successful demo keep running until Ctrl-C. The demo removes its processes and
+    files at the end, also after a failure or a stop signal.
     """
     return uvloop.run(_until_stopped(once=once))
 

@@ -38,17 +38,22 @@ if TYPE_CHECKING:
 REPOSITORY: Final = Repository.parse("registry.example", "demo/python")
 TAG: Final = Tag.parse("{}.{}".format(*sys.version_info[:2]))
 LOADED: Final = Repository.parse("skvaller.internal", "hello")
+"""The repository of the image that the demo pushes with `skvaller load`."""
 LOOPBACK: Final = "127.0.0.1"
 
 LAYERS: Final = 6
+"""The number of layers in the demo's image."""
 IMAGE_BYTES_MAX: Final = 48_000_000
-"""The limit for all files in the image. No file may exceed one layer's share of it. Each of the five copies of the
-image takes this much disk space while the demo runs.
+"""The maximum total size of the files in the demo's image.
+
+Files larger than `IMAGE_BYTES_MAX // LAYERS` are left out. The registry and each of the four agents store a copy of the
+image while the demo runs.
 """
 
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 5.0
 SPREAD_TIMEOUT_S: Final = 10.0
+"""The maximum time to wait for gossip to report a change to an agent."""
 POLL_INTERVAL_S: Final = 0.02
 LOG_LINES_SHOWN: Final = 20
 
@@ -92,7 +97,7 @@ class DemoRegistry:
         self.bytes = 0
 
     def noted(self, step: Step) -> None:
-        """Ignore a step: this registry has only one source."""
+        """Ignore a step in the choice of a source, because this registry has only one source."""
 
     def answered(self, answer: ResponseRecord) -> None:
         """Count a request."""
@@ -125,7 +130,10 @@ class DemoRegistry:
 
 
 class _AddNamespace:
-    """Adds `?ns=` to every request. The mirror's API needs it, but agents do not send it to a registry."""
+    """Middleware that adds `?ns=` to every request.
+
+    The demo's registry runs the mirror's API, which needs that parameter. Agents do not send it to a registry.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -136,7 +144,10 @@ class _AddNamespace:
 
 
 class Agent:
-    """A `skvaller serve` process that keeps all its files in `directory`."""
+    """A `skvaller serve` process that keeps all its files in `directory`.
+
+    `ports` lists the client, peer, publish, router and metrics ports, in that order.
+    """
 
     def __init__(self, name: str, directory: Path, ports: Sequence[int], zone: str = "") -> None:
         self.name = name
@@ -192,7 +203,10 @@ class Agent:
         return self._process.pid if self._process else None
 
     async def gauge(self, session: aiohttp.ClientSession, name: str) -> float | None:
-        """The value of a metric, or None while the agent does not respond. Raises `SceneError` if it has exited."""
+        """Return the value of the metric `name`, or None if the agent does not respond or has no such metric.
+
+        Raises `SceneError` if the agent has exited.
+        """
         self.check_alive()
         with suppress(aiohttp.ClientError, TimeoutError):
             async with session.get(f"{self.metrics_url}/metrics") as response:
@@ -203,13 +217,13 @@ class Agent:
         return None
 
     def check_alive(self) -> None:
-        """Raise `SceneError` with the end of its log when the process has ended."""
+        """If the process has exited, raise `SceneError` with the last lines of its log."""
         assert self._process is not None
         if self._process.returncode is not None:
             raise SceneError(f"{self.name} ended with {self._process.returncode}:\n{self.log_end()}")
 
     def log_end(self) -> str:
-        """The last lines of its log."""
+        """Return the last lines of the agent's log."""
         return "\n".join(self._log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
 
     async def stop(self) -> None:
@@ -239,8 +253,8 @@ async def running_agents(
     secret_file.write_text(secrets.token_hex(32))
     async with AsyncExitStack() as stack:
         agents = [
-            Agent(name, directory, [_reserve_port(stack) for _ in range(5)], zones[place % len(zones)])
-            for place, name in enumerate(names)
+            Agent(name, directory, [_reserve_port(stack) for _ in range(5)], zones[position % len(zones)])
+            for position, name in enumerate(names)
         ]
         seeds = ""
         for agent in agents:
@@ -253,13 +267,16 @@ async def running_agents(
 
 
 async def prefetch(asked: Agent, wanted: Agent) -> None:
-    """Run `skvaller prefetch` at the agent `asked`, so that `wanted` fetches the image. Raises `SceneError`."""
-    words = ("prefetch", f"{REPOSITORY}:{TAG}", "--nodes", wanted.name, "--wait", "--timeout", "60s")
-    await _command(asked, words, f"{wanted.name} did not fetch the image")
+    """Send `skvaller prefetch` to the agent `asked`, to make the agent `wanted` fetch the demo's image.
+
+    Raises `SceneError` if the command fails.
+    """
+    arguments = ("prefetch", f"{REPOSITORY}:{TAG}", "--nodes", wanted.name, "--wait", "--timeout", "60s")
+    await _command(asked, arguments, f"{wanted.name} did not fetch the image")
 
 
 async def load(agent: Agent, layout: Path) -> None:
-    """Build a small image in a directory and load it into the cluster as `LOADED`. Raises `SceneError`."""
+    """Build a small image in the directory `layout`, and load it into the cluster as `LOADED`. Raises `SceneError`."""
     await asyncio.to_thread(
         build_image, layout, str(TAG), {"amd64": [[("hello.txt", b"No registry has this file.\n")]]}
     )
@@ -267,7 +284,10 @@ async def load(agent: Agent, layout: Path) -> None:
 
 
 async def knows_loaded(agent: Agent) -> None:
-    """Wait until an agent knows of the loaded image. `load` waits only for its second copy. Raises `SceneError`."""
+    """Wait until `agent` lists the loaded image. Raises `SceneError` after a timeout.
+
+    `skvaller load` returns as soon as a second node has a copy, so other agents may not know of the image yet.
+    """
     try:
         async with aiohttp.ClientSession(agent.url) as session, asyncio.timeout(SPREAD_TIMEOUT_S):
             while True:
@@ -279,10 +299,10 @@ async def knows_loaded(agent: Agent) -> None:
         raise SceneError(f"{agent.name} did not learn of {LOADED}. Its log ends with:\n{agent.log_end()}") from None
 
 
-async def _command(agent: Agent, words: Sequence[str], failure: str) -> None:
+async def _command(agent: Agent, arguments: Sequence[str], failure: str) -> None:
     command = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-m", "mirror", *words, "--agent", agent.url, "--secret-file", str(agent.secret_file)),
+        *("-m", "mirror", *arguments, "--agent", agent.url, "--secret-file", str(agent.secret_file)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
@@ -298,12 +318,18 @@ async def _command(agent: Agent, words: Sequence[str], failure: str) -> None:
 
 
 async def known_everywhere(agents: Sequence[Agent], pairs: int) -> None:
-    """Wait until every agent knows of `pairs` (object or tag, holder) pairs. Raises `SceneError`."""
+    """Wait until the index of every agent has at least `pairs` entries. Raises `SceneError` after a timeout.
+
+    An entry is a pair of a key, such as an object or a tag, and a node that advertises that key.
+    """
     await _until(agents, "skvaller_gossip_pairs", pairs, "learn which nodes have the image", SPREAD_TIMEOUT_S)
 
 
 async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, timeout_s: float) -> None:
-    """Wait until the gauge `name` of every agent reaches `wanted`. `goal` describes that for the error message."""
+    """Wait until the gauge `name` of every agent reaches `wanted`.
+
+    `goal` completes the error message "node-a did not ...".
+    """
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout_s)) as session:
         for agent in agents:
             value: float | None = None
@@ -322,9 +348,9 @@ async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, tim
 
 
 def _reserve_port(stack: AsyncExitStack) -> int:
-    """A free port that the kernel assigns to no other socket until `stack` closes.
+    """Reserve a free port by binding a socket to it. The kernel gives the port to no other socket until `stack` exits.
 
-    An agent can still listen on it, because both sockets set SO_REUSEADDR and this one never listens.
+    An agent can still listen on the port, because both sockets set SO_REUSEADDR and the reserving socket never listens.
     """
     reservation = stack.enter_context(socket.socket())
     reservation.bind((LOOPBACK, 0))

@@ -49,7 +49,7 @@ class Pulled:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A statement about the demo's result, and whether it was true."""
+    """A statement about the demo's result. `held` says whether the statement was true."""
 
     text: str
     held: bool
@@ -60,20 +60,21 @@ async def tell(*, once: bool, view: View | None = None) -> int:
     view = view or View()
     with tempfile.TemporaryDirectory(prefix="skvaller-demo-") as name:
         try:
-            return await _tell(Path(name), view, once=once)
+            return await _run_story(Path(name), view, once=once)
         except (PullError, SceneError) as error:
             view.say(f"The demo failed: {error}")
             return 1
 
 
-async def _tell(directory: Path, view: View, *, once: bool) -> int:
+async def _run_story(directory: Path, view: View, *, once: bool) -> int:
     view.say(f"Building {REPOSITORY}:{TAG} from Python's standard library")
     layout = directory / "registry"
     building = asyncio.create_task(asyncio.to_thread(build_demo_image, layout))
     try:
         size = await asyncio.shield(building)
     except asyncio.CancelledError:
-        await asyncio.wait([building])  # otherwise its thread would write to the directory during its removal
+        # otherwise the build's thread would write to the directory while it is being removed
+        await asyncio.wait([building])
         raise
     async with DemoRegistry(layout) as registry:
         view.say(f"The registry {registry.url} has it ({size / 1e6:.0f} MB of files). Starting {len(NODES) + 1} agents")
@@ -84,17 +85,19 @@ async def _tell(directory: Path, view: View, *, once: bool) -> int:
             claims = [*check(pulls), await _load_and_pull(agents, directory, view)]
             view.table(pulls)
             view.claims(claims)
-            kept = all(claim.held for claim in claims)
-            if kept and not once:
+            all_true = all(claim.held for claim in claims)
+            if all_true and not once:
                 view.invite(agents, pulls[-1].objects[-1])
                 with suppress(asyncio.CancelledError):  # Ctrl-C is the normal way to end
                     await asyncio.Event().wait()
-            return 0 if kept else 1
+            return 0 if all_true else 1
 
 
 async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view: View) -> list[Pulled]:
     pulls: list[Pulled] = []
-    pairs = len(agents)  # each agent reports that it accepts pushed images
+    # The number of index entries that every agent should have. At first there is one per agent, which advertises that
+    # the agent accepts pushed images.
+    pairs = len(agents)
     for agent in agents:
         if agent.name == NODES[-1]:
             await registry.stop()
@@ -113,7 +116,7 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
                 each.check_alive()
             raise
         ended = time.perf_counter()
-        # Only nodes that resolved the tag at the registry advertise it.
+        # The node now advertises each object. It also advertises the tag if it resolved the tag at the registry.
         pairs += len(objects) + (1 if agent.name in NODES[:-1] else 0)
         await known_everywhere(agents, pairs)
         pulls.append(Pulled(agent.name, objects, ended - started, registry.requests - requests, registry.bytes - size))

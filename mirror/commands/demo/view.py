@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class View:
-    """Writes to `console` (standard output)."""
+    """Prints the demo's output to `console`, which is standard output by default."""
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console(highlight=False, soft_wrap=True)
@@ -37,7 +37,7 @@ class View:
 
     @contextmanager
     def pulling(self) -> Iterator[client.Progress]:
-        """Show a pull while it runs."""
+        """Yield an object that displays the progress of one pull."""
         if not self._console.is_terminal:
             yield _Lines(self)
             return
@@ -88,6 +88,8 @@ def _program() -> str:
 
 
 class _Lines:
+    """Displays a pull without a terminal: one line for each finished object."""
+
     def __init__(self, view: View) -> None:
         self._view = view
 
@@ -103,6 +105,8 @@ class _Lines:
 
 
 class _Bars:
+    """Displays a pull on a terminal: one progress bar for each object."""
+
     def __init__(self, bars: Progress) -> None:
         self._bars = bars
         self._tasks: dict[str, TaskID] = {}
