@@ -1,7 +1,8 @@
 """Inspects and controls a running agent.
 
-`api` is the agent's local HTTP API, which the commands and the live page call. `page` is that page. `doctor` checks
-whether pulls on this node really use the mirror, and says how to fix what it finds.
+- `api` is the agent's local HTTP API, which the commands and the live page call.
+- `page` serves the *live page*, a web page that shows the state of the agent and the cluster.
+- `doctor` checks whether pulls on this node really use the mirror, and says how to fix the problems that it finds.
 
 Read `api/routes.py` first.
 """

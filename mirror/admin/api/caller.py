@@ -13,7 +13,10 @@ TABLES: Final = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 
 def read_caller(request: Request) -> str:
-    """The caller for a log message, such as `user 1000` or `an unknown user`. Blocks."""
+    """Describe the sender of a request for a log message, such as `user 1000` or `an unknown user`.
+
+    This function blocks on reading files, so call it in a thread.
+    """
     client, server = request.scope.get("client"), request.scope.get("server")
     if client and server:
         for table in TABLES:

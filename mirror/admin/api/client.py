@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 ANSWER_S_MAX: Final = 30.0
+"""The timeout for connecting to the agent, and for each read of its response."""
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The maximum number of bytes that are read from a response."""
 
 
 class AgentError(Exception):
@@ -55,7 +57,10 @@ def _agent_url(text: str) -> str:
 
 
 def ask_agent(url: str, question: str, **query: str) -> Any:
-    """GET a route of the local API and return its JSON. Raises `AgentError`."""
+    """Send a GET request to the local API at `url`, and return the parsed JSON. Raises `AgentError`.
+
+    `question` is the name of the route, such as `status`.
+    """
     return _send("GET", url, f"/-/api/{question}", query, {})
 
 
@@ -64,8 +69,8 @@ def control_agent(
 ) -> Any:
     """POST a command to the agent (`mirror.admin.api.control`), or GET the current state if `query` is empty.
 
-    `prove` returns the authentication headers for a method and a path. Returns the response's JSON. Raises
-    `AgentError`.
+    `what` is the name of the command's route, such as `mirroring`. `prove` returns the authentication headers for a
+    method and a path. Returns the response's JSON. Raises `AgentError`.
     """
     method, path = "POST" if query else "GET", f"/-/{what}"
     return _send(method, url, path, query, prove(method, f"{path}?{urlencode(query)}") if prove and query else {})

@@ -1,7 +1,8 @@
 """Proves that the sender of a command can read the cluster secret, without sending the secret.
 
-The proof is a header with a MAC over the agent's name, the time, the method and the path. A process that listens on the
-agent's port therefore cannot use it for another agent or command, or after it has expired.
+The proof is a header with a message authentication code (MAC) over the agent's name, the time, the method and the path.
+A process that intercepts a proof, for example by listening on the agent's port, cannot use it for another agent or
+another command, or after it has expired.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ if TYPE_CHECKING:
 
 HEADER: Final = "Skvaller-Proof"
 TOKEN_HEADER: Final = "Skvaller-Push-Token"  # noqa: S105 (its name)
-"""Replaces the proof for prefetching pushed images. The listener removes a push token from `Authorization`."""
+"""The header that carries the push token, which is accepted instead of a proof when pushed images are prefetched.
+
+The token needs its own header, because the client listener removes a push token from `Authorization`.
+"""
 PROOF_S: Final = 60
 """How long a proof is valid."""
 _LABEL: Final = b"skvaller command"
@@ -29,7 +33,7 @@ class CommandProof:
         self._mac = PeerMac(*secret.derive_all(_LABEL))
 
     def make(self, agent: str, method: str, path: str, now: float) -> str:
-        """The header's value."""
+        """Return the value of the proof header for a command to the agent whose name is `agent`."""
         return f"{int(now)} {self._mac.sign(Target(agent, str(int(now))), method, path, '')}"
 
     def check(self, value: str, agent: str, method: str, path: str, now: float) -> bool:

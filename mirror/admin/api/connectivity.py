@@ -1,10 +1,10 @@
 """Tests the connections between this node and other members in both directions, for `skvaller doctor`.
 
-    GET /-/api/reach          probe the ports of some members, and have them probe this node's
+    GET /-/api/reach          probe the ports of some members, and have them probe this node's ports
     GET /-/reach?name=node-b  on the peer port: probe the ports of that member
 
-The agent runs the probes instead of the doctor's process. It is a member, so other nodes do not count its connections
-as unauthorized.
+The probes run in the agent, not in the `skvaller doctor` process. The agent is a member of the cluster, so other nodes
+do not count its connections as unauthorized.
 """
 
 from __future__ import annotations
@@ -36,21 +36,26 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.source import Peers
 
 MEMBERS_TRIED_MAX: Final = 16
-"""In a larger cluster, this many members are chosen at random."""
+"""The maximum number of members that are probed. In a larger cluster, they are chosen at random."""
 TRY_S: Final = 2.0
-"""The timeout for each port. A node that requests the result waits longer
-(`mirror.p2p.peers.health.Timing.first_bytes_s`).
+"""The timeout for probing one port.
+
+It is shorter than the time that another node waits for the result (`mirror.p2p.peers.health.Timing.first_bytes_s`).
 """
 STEP_S: Final = 0.5
 """The timeout for each step of the search for the largest packet that arrives."""
 PACKET_S: Final = 1.0
-"""The timeout for a response that is larger than any packet."""
+"""The timeout for a sample response of `PACKET_BYTES_MAX` bytes, which tests whether full-size packets arrive."""
 LARGE_BYTES: Final = 48 * 1024
+"""The size of the sample response that tests whether a link is slow."""
 LARGE_S: Final = 1.5
-"""The timeout for `LARGE_BYTES`, which corresponds to 32 kB/s."""
+"""The timeout for a sample of `LARGE_BYTES`. A link that misses it carries less than 32 kB/s."""
 PACKET_BYTES_MAX: Final = 9000
+"""The largest packet size that is tested, which is that of a jumbo frame."""
 PACKET_BYTES_STEP: Final = 32
+"""The precision of the search for the largest packet that arrives."""
 TCP_IP_BYTES: Final = 52
+"""The size of a packet's IP and TCP headers."""
 HEADERS_BYTES: Final = TCP_IP_BYTES + 19
 """The bytes that IP, TCP, the status line and the blank line add to a response's headers and body."""
 REFUSED: Final = "it does not accept this node as a member"
@@ -58,7 +63,10 @@ REFUSED: Final = "it does not accept this node as a member"
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A port of the member `name`. `use` is peer, publish or router, and `error` is empty if the port works."""
+    """The result of probing one port of the member `name`.
+
+    `use` is "peer", "publish" or "router". `error` is empty if the port works.
+    """
 
     name: str
     address: str
@@ -71,8 +79,10 @@ class Port:
 class Sight:
     """The result of probing a member.
 
-    It has the member's ports, how far its clock is ahead, and whether large responses are lost or arrive at less than
-    32 kB/s.
+    - `ports` has the result for each of its ports.
+    - `clock_offset_s` is how far its clock is ahead of this node's, or None if that is unknown.
+    - `loses_large` is True if small responses arrive from it but large ones do not.
+    - `slow` is True if its responses arrive at less than 32 kB/s.
     """
 
     ports: tuple[Port, ...] = ()
@@ -91,28 +101,32 @@ class Reach:
         self._seeds = seeds
 
     async def answer(self, _: QueryParams) -> object:
-        """Probe a sample of members in both directions, or the seeds if no member is known.
+        """Probe a sample of members in both directions. If no member is known, probe the seeds instead.
 
-        For each member whose large packets are lost, `packet_bytes` has the largest size that arrives.
+        In the result, `packet_bytes` maps each member whose large packets are lost to the largest size that arrives.
         """
         members = self._node.members()
         members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
-        # The two directions run one after the other. Otherwise the samples could fill a slow link, and ports would seem
-        # closed.
+        # Probe one direction after the other. Together, the sample responses could saturate a slow link, and open ports
+        # would then seem closed.
         results = await asyncio.gather(*map(self._probe, members))
         seeds = [] if members else await self._try_seeds()
-        backs = await asyncio.gather(*map(self._probe_back, members))
+        reverse_results = await asyncio.gather(*map(self._probe_back, members))
         losing = [member for member, result in zip(members, results, strict=True) if result.loses_large]
         sizes = await asyncio.gather(*map(self._packet_bytes, losing))
         return {
             "ports": [asdict(port) for result in results for port in result.ports],
-            "ports_here": [port for back in backs for port in back.get("ports", ())],
+            "ports_here": [port for reverse in reverse_results for port in reverse.get("ports", ())],
             "packet_bytes": {member.name: size for member, size in zip(losing, sizes, strict=True)},
             "loses_large_from_here": [
-                member.name for member, back in zip(members, backs, strict=True) if back.get("loses_large")
+                member.name
+                for member, reverse in zip(members, reverse_results, strict=True)
+                if reverse.get("loses_large")
             ],
             "slow": [member.name for member, result in zip(members, results, strict=True) if result.slow],
-            "slow_from_here": [member.name for member, back in zip(members, backs, strict=True) if back.get("slow")],
+            "slow_from_here": [
+                member.name for member, reverse in zip(members, reverse_results, strict=True) if reverse.get("slow")
+            ],
             "clock_offsets_s": {
                 member.name: result.clock_offset_s
                 for member, result in zip(members, results, strict=True)
@@ -122,7 +136,7 @@ class Reach:
         }
 
     async def answer_peer(self, query: QueryParams) -> object:
-        """Probe the member that the query names, on its behalf."""
+        """Handle another member's request to probe it. The query has that member's name."""
         member = self._node.member(query.get("name", ""))
         if member is None:
             raise QuestionError(404, "name: unknown member")
@@ -143,7 +157,7 @@ class Reach:
         return result
 
     async def _probe_back(self, member: Member) -> Mapping[str, Any]:
-        """Have a member probe this node. Empty if it cannot be reached or does not support the request."""
+        """Ask a member to probe this node. The result is empty if the member is unreachable or too old to do so."""
         holder = self._index.member(member.name)
         if holder is None:
             return {}

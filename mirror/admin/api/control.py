@@ -4,8 +4,9 @@
     POST /-/mirroring?on=false&everywhere=true   the kill switch of all agents
     POST /-/invalidate?image=nginx:latest        make all nodes resolve this tag at the registry again
 
-Any process on the machine can call them. With `commands_need_secret`, the routes that affect all agents require proof
-that the caller can read the cluster secret (`mirror.admin.api.command_auth`). The caller is logged.
+Any process on the machine can call these routes, and the calling user is logged. If `commands_need_secret` is set, the
+routes that affect all agents require proof that the caller can read the cluster secret
+(`mirror.admin.api.command_auth`).
 
 Any web page could make a browser send these requests, so a request with an Origin header is refused. An error is
 `{"error": "<one sentence>"}` with status 400 or 403.
@@ -40,7 +41,7 @@ class Agent(Protocol):
 
     @property
     def mirroring(self) -> bool:
-        """Whether this agent's own switch is on."""
+        """Whether mirroring is on, according to this agent's own switch."""
         ...
 
     def switch(self, *, on: bool) -> None:
@@ -53,7 +54,7 @@ class Agents(Protocol):
 
     @property
     def mirroring(self) -> bool:
-        """Whether the cluster-wide switch is on."""
+        """Whether mirroring is on, according to the cluster-wide switch."""
         ...
 
     def switch(self, *, on: bool, now: float) -> None:
@@ -73,10 +74,10 @@ def control_routes(
     asked: Callable[[str], None] = lambda _: None,
     may: Callable[[Request], bool] = lambda _: True,
 ) -> list[Route]:
-    """The routes to add to the client listener.
+    """Create the routes to add to the client listener.
 
-    `asked` is called with the user who changed the cluster-wide switch. `may` decides whether a request may affect all
-    agents.
+    - `asked` is called with a description of the user who changed the cluster-wide switch.
+    - `may` decides whether a request is authorized to affect all agents.
     """
 
     def check(request: Request) -> None:
@@ -116,9 +117,10 @@ def control_routes(
 def careful(
     parameter: str, endpoint: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Wrap an endpoint so that it refuses browsers and returns errors as JSON.
+    """Wrap an endpoint so that it refuses requests from browsers and returns errors as JSON.
 
-    `parameter` is put in front of the message of a ValueError. Pass "" if the endpoint has several parameters.
+    A `PermissionError` becomes status 403, and a `ValueError` becomes 400. `parameter` names the query parameter, and
+    is put in front of the message of a `ValueError`. Pass "" if the endpoint has several parameters.
     """
 
     async def answer(request: Request) -> Response:

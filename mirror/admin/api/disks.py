@@ -1,4 +1,4 @@
-"""Reports the agent's directories whose disk is past the limit of the disk guard (`mirror.core.disk`)."""
+"""Reports the agent's directories whose disk has less free space than `mirror.core.disk` requires for writing."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ if TYPE_CHECKING:
     from mirror.core.disk import DiskGuard
 
 USEFUL_BYTES_MIN = 1_000_000
-"""With less than this, not even a small layer fits."""
+"""A directory counts as full if this many bytes cannot be written to it, because then not even a small layer fits."""
 
 
 def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
-    """`full` has the `setting`, the `directory` and the `reason` of each directory that has no free space."""
+    """Return the handler of `/-/api/disks`.
+
+    In its response, `full` lists the full directories. Each entry has the name of the `setting`, the `directory`, and
+    the `reason` why nothing can be written.
+    """
     names = ["spool_dir", *["layout_dir"] * (settings.store == LAYOUT), *["push_dir"] * settings.push]
 
     def full() -> list[dict[str, str]]:

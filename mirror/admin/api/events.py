@@ -25,8 +25,9 @@ if TYPE_CHECKING:
     from mirror.admin.api.views import Views
 
 TURN_S: Final = 1.0
+"""The interval at which the views are checked for changes."""
 LISTENERS_MAX: Final = 16
-"""Each subscriber costs about a millisecond per second with 1,000 members."""
+"""The maximum number of subscribers. With 1,000 members, each takes about a millisecond of CPU time per second."""
 
 
 class EventStream:
@@ -38,7 +39,7 @@ class EventStream:
         self._listeners = 0
 
     async def listen(self, _: Request) -> Response:
-        """The endpoint. It responds with 503 if there are too many subscribers."""
+        """Handle a request for the event stream. Responds with 503 if there are too many subscribers."""
         if self._listeners >= LISTENERS_MAX:
             return Response(
                 orjson.dumps({"error": f"{LISTENERS_MAX} clients are already subscribed, which is the limit"}), 503

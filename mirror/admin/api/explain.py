@@ -1,9 +1,10 @@
 """Explains an image: each of its objects, which nodes hold it, and where this node would get it now and why.
 
 The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
-requires one. It downloads nothing else. A private image is explained as far as the cluster knows it.
+requires one. It downloads nothing else. For a private image, it can only use what the cluster already has.
 
-In an index, it reads only the manifests that some node has, and those for this machine's platform.
+Of the manifests that a multi-platform image lists, it reads only those that some node has and those for this machine's
+platform.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ T = TypeVar("T")
 PARTS_MAX: Final = 1000
 """The maximum number of objects in an explanation."""
 CANDIDATES_SHOWN_MAX: Final = 16
+"""The maximum number of holders that are listed for one object."""
 ANSWER_S_MAX: Final = 20.0
 """The time limit for examining the objects. After it, the explanation is marked as incomplete."""
 
@@ -66,7 +68,12 @@ _ORIGINS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A node that holds an object. `load` is the share of its upload slots in use, and `remark` any problem with it."""
+    """A node that holds an object.
+
+    - `near` is True if the node is in this node's zone.
+    - `load` is the share of its upload slots that are in use.
+    - `remark` says why the node is tried last or not at all, if that is the case.
+    """
 
     name: str
     zone: str
@@ -79,10 +86,14 @@ class Candidate:
 class Part:
     """One object of an image, and how a request for it would be served.
 
-    `source` is `store`, `transfer`, `peer` (the first candidate), `upstream`, or `aside` if the runtime would be sent
-    to the registry. `holders` counts the other nodes that have the object, and `candidates` lists the first of them in
-    the order in which they would be tried. `last` is the last response that this node's runtime got for it. `error`
-    says why a manifest could not be read.
+    - `role` is the object's role in the image, such as "index", "manifest" or "layer".
+    - `source` is `store`, `transfer`, `peer` (the first candidate) or `upstream`. It is `aside` if the runtime would be
+      sent to the registry.
+    - `why` is the reason for that source.
+    - `holders` is the number of other nodes that have the object.
+    - `candidates` lists some of those nodes, in the order in which they would be tried.
+    - `last` is the last response that this node's runtime got for the object.
+    - `error` says why a manifest could not be read.
     """
 
     role: str
@@ -100,11 +111,14 @@ class Part:
 
 @dataclass(slots=True)
 class Explanation:
-    """An image: its digest, how that was determined (`meaning`), the `last` response for its name, and its objects.
+    """The explanation of one image.
 
-    `protected` means that only clients that the registry authorizes get the objects. `complete` is False if time ran
-    out or there are more than `PARTS_MAX` objects. If `pushed` is set, the source `upstream` means the cluster's own
-    copies.
+    - `meaning` says how the image's `digest` was determined.
+    - `last` is the last response that this node's runtime got for the image's name.
+    - `protected` is True if only clients that the registry authorizes get the objects.
+    - `parts` lists the image's objects.
+    - `complete` is False if time ran out or there are more than `PARTS_MAX` objects.
+    - `pushed` is True for a pushed image. The source `upstream` then means the cluster's own copies.
     """
 
     image: str
@@ -144,10 +158,10 @@ class Explainer:
     closed: Callable[[], Mapping[str, str]] = dict
     """The peers that cannot be reached, each with the reason (`mirror.p2p.peers.probes`)."""
     knowledge: Knowledge | None = None
-    """All facts about a tag. Without them only its last known digest is reported."""
+    """Provides everything that the cluster knows about a tag. If None, only the tag's last known digest is reported."""
     copies: Callable[[Digest], int] = field(default=lambda _: 0)
     is_pushed: Callable[[str], bool] = field(default=lambda _: False)
-    """Whether the cluster itself is this registry. `upstream` then stands for the nodes that hold its images."""
+    """Whether a registry name is one for pushed images. `upstream` then stands for the nodes that hold those images."""
     get_token: GetToken | None = None
     """Gets an anonymous token from the server that a registry's challenge names."""
 
@@ -185,28 +199,32 @@ class Explainer:
         )
 
     def _resolve_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
+        """Return a tag's last known digest after the registry failed with `error`, and a text that explains it.
+
+        Raises `error` if the cluster does not know the tag.
+        """
         digest = self.cluster.last_known(repository, tag)
         if digest is None:
             raise error
         is_refused = isinstance(error, RefusedError) and error.status in {401, 403}
-        words = f"the last known digest, because {error}" + " to a request without credentials" * is_refused
+        description = f"the last known digest, because {error}" + " to a request without credentials" * is_refused
         if self.knowledge is None:
-            return digest, words
+            return digest, description
         known = self.knowledge.known(repository, tag, time.time())
         if known.meaning is None:
             others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
             return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
-        words += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
+        description += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
         if isinstance(error, RefusedError) and error.status == 404:
             deletion = judge_deletion(known, self.copies, self.policy(), repository.registry)
             if deletion is None:
                 return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
             return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
         if is_refused or isinstance(error, TokenServerError):
-            words += self._who_is_served(repository.registry, is_refused=is_refused)
+            description += self._who_is_served(repository.registry, is_refused=is_refused)
         if not self.copies(digest):
-            words += ". No node can serve all of this image, and an older one is never served in its place"
-        return digest, words
+            description += ". No node can serve all of this image, and an older one is never served in its place"
+        return digest, description
 
     def _who_is_served(self, registry: str, *, is_refused: bool) -> str:
         fails = ". A pull by tag fails unless the registry accepts the client's credentials"
@@ -266,10 +284,10 @@ class Explainer:
         holders = self.cluster.holders(request.digest)
         closed = self.closed()
         trusted = list(self.ranking.ranked(self.trusted.holders(request.digest)))
-        asked = [holder for holder in trusted if holder.target.name not in closed]
+        reachable = [holder for holder in trusted if holder.target.name not in closed]
         suspected = [holder for holder in holders if holder not in trusted]
         part.holders = len(holders)
-        part.candidates = [self._candidate(holder) for holder in asked[:CANDIDATES_SHOWN_MAX]]
+        part.candidates = [self._candidate(holder) for holder in reachable[:CANDIDATES_SHOWN_MAX]]
         part.candidates += [
             self._candidate(holder, "not asked: it may have served wrong bytes")
             for holder in suspected[: CANDIDATES_SHOWN_MAX - len(part.candidates)]
@@ -284,8 +302,8 @@ class Explainer:
             part.source, part.why = "store", "this node has it"
         elif await _has(self.in_flight, request):
             part.source, part.why = "transfer", "this node is already downloading it"
-        elif asked:
-            part.source, part.why = "peer", _reason(part.candidates[0], len(asked))
+        elif reachable:
+            part.source, part.why = "peer", _reason(part.candidates[0], len(reachable))
         elif trusted:
             part.source, part.why = "upstream", "no node that holds it can be reached"
         elif suspected:
@@ -308,7 +326,10 @@ class Explainer:
 
 
 class _Anonymous:
-    """One repository of a registry as a `Source`. Docker Hub and many others require a token even for public images."""
+    """A `Source` for one repository that gets an anonymous token when the registry asks for one.
+
+    Docker Hub and many other registries require a token even for public images.
+    """
 
     def __init__(self, upstream: Source, get_token: GetToken) -> None:
         self._upstream = upstream
@@ -348,7 +369,7 @@ def _date(at_ms: int) -> str:
 
 
 def without_answer(error: SourceError) -> str:
-    """The message for a failed anonymous request to a registry, with its likely cause."""
+    """Return the message for a failed anonymous request to a registry, with its likely cause."""
     match error:
         case NotFoundError() | RefusedError(status=404):
             return "the registry does not have it: check the name"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Source
 
 IMAGES_ASKED_MAX: Final = 32
-"""The maximum number of digests in one request. They must fit into the request line."""
+"""The maximum number of digests in one request. The limit ensures that they fit into the HTTP request line."""
 
 
 async def image_size(store: Source, digest: Digest) -> int | None:
@@ -29,7 +29,7 @@ async def image_size(store: Source, digest: Digest) -> int | None:
 
 
 def answer_image_sizes(store: Source) -> Answer:
-    """The handler through which other members get the sizes of this node's images, by digest."""
+    """Return the handler through which other members get the sizes of this node's images, by digest."""
 
     async def answer(query: QueryParams) -> object:
         try:

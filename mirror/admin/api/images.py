@@ -1,11 +1,11 @@
 """Lists the images that nodes have, each with its size and the number of nodes and zones that have it.
 
-    GET /-/api/images          the images by name; a later response may have more sizes
-    GET /-/api/images?counts   only how many there are
+    GET /-/api/images          the images by name; sizes that are still unknown may appear in a later response
+    GET /-/api/images?counts   only the number of images
 
-An image is a tag that some node has, with its last known digest. The index has no sizes. They are read from the store
-for local images, and otherwise requested in batches from members that have the image, only when a client requests the
-list. Sizes are cached, because the content of a digest never changes.
+Here an image is a tag that some node has, with its last known digest. The index does not contain sizes, so they are
+looked up when a client requests the list. The sizes of local images are read from the store. Other sizes are requested
+in batches from members that have the images. Sizes are cached, because the content of a digest never changes.
 """
 
 from __future__ import annotations
@@ -34,26 +34,30 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.index import Cluster
 
 IMAGES_MAX: Final = 10_000
-"""The maximum number of images listed. `left_out` counts the rest."""
+"""The maximum number of images that are listed. The response's `left_out` counts the rest."""
 HOLDERS_MAX: Final = 10_000
+"""The maximum number of holders that are counted for one image."""
 KEPT_S: Final = 5.0
 """How long the list is cached."""
 STEP_S: Final = 0.005
-"""Building the list yields to the event loop after this time."""
+"""The longest time that building the list runs before it yields to the event loop."""
 SIZES_S: Final = 0.5
-"""A response waits about this long for missing sizes. The next request continues the work."""
+"""The approximate time that one request spends looking up missing sizes. The next request continues the work."""
 SIZES_MAX: Final = 4 * IMAGES_MAX
+"""The maximum number of cached sizes."""
 TRIES_MAX: Final = 3
 """The maximum number of times that members are asked for the size of one image."""
 LOOKED_AT_MAX: Final = 1000
+"""The maximum number of images that are considered in one round of requests for sizes."""
 HOLDERS_ASKED_MAX: Final = 8
+"""The maximum number of an image's holders that are considered when choosing which member to ask for its size."""
 SILENT_S: Final = 300.0
 """How long a member is skipped after it did not respond, or did not support the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A tag that some node has."""
+    """A tag that some node has. `nodes` and `zones` count where it is, and `here` is True if this node has it."""
 
     name: str
     digest: Digest
@@ -84,7 +88,10 @@ class Images:
         """For each unresponsive member, the time until which it is skipped."""
 
     async def answer(self, _: QueryParams) -> object:
-        """The images, as rows for a table. With `?counts`, only their numbers, which never wait for another node."""
+        """Return the images as rows for a table.
+
+        With `?counts`, return only the number of images, without contacting any other node.
+        """
         query = _  # the parameter's name is part of a released signature
         if "counts" in query:
             await self._refresh()
@@ -108,7 +115,7 @@ class Images:
     async def _refresh(self) -> None:
         if time.monotonic() >= self._expires_at:
             await self._list()
-            if len(self._failed_tries) > IMAGES_MAX:  # most of them are gone
+            if len(self._failed_tries) > IMAGES_MAX:  # most entries are then for images that no longer exist
                 self._failed_tries.clear()
             self._expires_at = time.monotonic() + KEPT_S
 
@@ -117,7 +124,7 @@ class Images:
         images = []
         yielded_at = time.monotonic()
         for group in names:
-            if (meant := tag_of(group)) and (image := self._image(*meant)):
+            if (parsed := tag_of(group)) and (image := self._image(*parsed)):
                 images.append(image)
             if time.monotonic() - yielded_at > STEP_S:
                 await asyncio.sleep(0)
@@ -126,7 +133,10 @@ class Images:
         self._counts = {"cluster": len(images), "here": sum(image.here for image in images)}
 
     def _image(self, repository: Repository, tag: Tag) -> Image | None:
-        """The image that nodes hold under a tag: its last known digest, or else the newest one that is stored."""
+        """Return the image that nodes hold under a tag, or None if no node holds one.
+
+        The tag's last known digest is preferred. If no node has that digest, the newest stored one is used.
+        """
         known = self._cluster.cluster_tags.known(repository, tag, time.time())
         for digest in filter(None, (known.shown, known.stored)):
             key = content_key(digest)
@@ -154,17 +164,17 @@ class Images:
             await asyncio.gather(*(self._ask_sizes(name, digests) for name, digests in requests))
 
     def _plan_requests(self, digests: Iterable[Digest]) -> list[tuple[str, list[Digest]]]:
-        """Choose which member to ask for which sizes, preferring members that have most of the images."""
+        """Choose which member to ask for which sizes. Members that have more of the images are preferred."""
         by_member: defaultdict[str, list[Digest]] = defaultdict(list)
         pending = (digest for digest in digests if self._failed_tries.get(digest, 0) < TRIES_MAX)
         for digest in islice(pending, LOOKED_AT_MAX):
             for holder in self._node.holders(content_key(digest), HOLDERS_ASKED_MAX):
                 if self._skipped_until.get(holder.name, 0) < time.monotonic():
                     by_member[holder.name].append(digest)
-        requests, asked = [], set[Digest]()
+        requests, assigned = [], set[Digest]()
         for name, held in sorted(by_member.items(), key=lambda each: -len(each[1])):
-            if wanted := [digest for digest in held if digest not in asked][:IMAGES_ASKED_MAX]:
-                asked.update(wanted)
+            if wanted := [digest for digest in held if digest not in assigned][:IMAGES_ASKED_MAX]:
+                assigned.update(wanted)
                 requests.append((name, wanted))
             if len(requests) >= AT_ONCE:
                 break

@@ -1,7 +1,7 @@
-"""Expands the abbreviated digests that the log, `skvaller transfers` and `top` print.
+"""Expands the abbreviated digests that the log, `skvaller transfers` and `skvaller top` print.
 
-Objects that passed through this node recently take precedence, because those are the ones that were printed. Otherwise
-the whole index is searched.
+Objects that passed through this node recently take precedence, because the user probably copied the digest from that
+output. If none of them matches, the whole index is searched.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.single_flight import Transfers
 
 NAMED_MAX: Final = 3
+"""The maximum number of matching digests that the error for an ambiguous prefix lists."""
 _SHORT: Final = re.compile(r"(?P<before>(?:.*@)?)(?P<digest>sha(?:256:[0-9a-f]{4,63}|512:[0-9a-f]{4,127}))", re.DOTALL)
 
 
@@ -45,12 +46,12 @@ class KnownObjects:
         if not found:
             raise QuestionError(404, f"no known digest begins with {prefix}")
         if len(found) > 1:
-            some = ", ".join(sorted(found)[:NAMED_MAX])
-            raise QuestionError(400, f"{len(found)} digests begin with {prefix}, such as {some}: give more digits")
+            examples = ", ".join(sorted(found)[:NAMED_MAX])
+            raise QuestionError(400, f"{len(found)} digests begin with {prefix}, such as {examples}: give more digits")
         return short["before"] + found.pop()
 
     def last(self, digest: str) -> Entry | None:
-        """The latest response with this object. Its entry has the object's repository and kind."""
+        """Return the journal entry of the latest response with this object, which tells its repository and kind."""
         return next((entry for entry in self._entries() if entry.digest == digest), None)
 
     def _entries(self) -> Iterator[Entry]:

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.members import Holder, Index
 
 ANSWER_S_MAX: Final = 2.0
+"""The timeout for one request to a member."""
 AT_ONCE: Final = 16
+"""The maximum number of concurrent requests that a view sends to members."""
 COUNT_MAX: Final = 2**53 - 1
 """The largest integer that every JSON parser represents exactly."""
 
@@ -23,7 +25,7 @@ class Askable(Protocol):
     """The part of the peer client that this module needs."""
 
     async def ask_part(self, holder: Holder, path: str) -> bytes:
-        """The body of a member's response to a GET. Raises `UnavailableError`."""
+        """Send a GET request to a member, and return the response's body. Raises `UnavailableError`."""
         ...
 
 
@@ -35,7 +37,10 @@ class MemberQuestions:
     cluster: Index
 
     async def ask(self, name: str, path: str) -> dict[str, Any]:
-        """A member's JSON response. Empty if it does not respond, or runs a release that lacks this path."""
+        """Return the JSON that the member `name` serves at `path`.
+
+        The result is empty if the member does not respond, or runs a release that lacks this path.
+        """
         holder = self.cluster.member(name)
         if holder is None:
             return {}
@@ -48,5 +53,5 @@ class MemberQuestions:
 
 
 def count(value: object) -> int:
-    """Validate a count from another member. An invalid one becomes 0."""
+    """Return a count that another member reported, or 0 if the value is not a valid count."""
     return value if isinstance(value, int) and 0 <= value <= COUNT_MAX else 0

@@ -1,6 +1,6 @@
 """Suggests images of the same name from other registries, when a search finds nothing.
 
-A user who searches for `demo/python` gets Docker Hub's, but may have meant `registry.example/demo/python`.
+For example, `demo/python` refers to Docker Hub, but the user may have meant `registry.example/demo/python`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository, Tag
 
 OTHERS_MAX: Final = 3
+"""The maximum number of suggestions."""
 _OFFICIAL: Final = "library/"
 """Docker Hub's prefix for names without a slash."""
 
@@ -23,19 +24,20 @@ _OFFICIAL: Final = "library/"
 def same_elsewhere(
     groups: Iterable[bytes], repository: Repository, tag: Tag, last_known: Callable[[Repository, Tag], Digest | None]
 ) -> list[str]:
-    """The image's name at other registries that have such a repository. Those that also have the tag come first.
+    """Return the image's name at other registries for which the cluster has a repository of the same name.
 
-    `groups` are the image names in the index. The result is empty if the cluster has any image of `repository` itself.
+    Repositories that also have the tag come first. `groups` lists the image names in the index. The result is empty if
+    the cluster has any image of `repository` itself.
     """
     name = repository.name.removeprefix(_OFFICIAL)
     endings = (f"/{name}".encode(), f"/{_OFFICIAL}{name}".encode())
     found: dict[Repository, bool] = {}
     for group in groups:
-        if not group.rpartition(b":")[0].endswith(endings) or (meant := tag_of(group)) is None:
+        if not group.rpartition(b":")[0].endswith(endings) or (parsed := tag_of(group)) is None:
             continue
-        other, its_tag = meant
-        if other.name.removeprefix(_OFFICIAL) == name and last_known(other, its_tag) is not None:
-            found[other] = found.get(other, False) or its_tag == tag
+        other, other_tag = parsed
+        if other.name.removeprefix(_OFFICIAL) == name and last_known(other, other_tag) is not None:
+            found[other] = found.get(other, False) or other_tag == tag
     if repository in found:
         return []
     in_order = sorted(found, key=lambda each: (not found[each], each.registry != DOCKER_HUB, each))

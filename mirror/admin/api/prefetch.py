@@ -49,9 +49,12 @@ if TYPE_CHECKING:
     from mirror.prefetch.messages import PushedDigest
 
 TIMEOUT_S: Final = 900.0
+"""The default for the query parameter `timeout_s`."""
 TIMEOUT_S_MAX: Final = 24 * 3600.0
 RENEWED_MAX: Final = 64
+"""The maximum number of members that one poll asks for their jobs."""
 ANSWER_S_MAX: Final = 1.0
+"""The timeout for a member's response to a poll."""
 TURN_S: Final = 1.0
 """The minimum time between polls. A request within this time gets the cached reports."""
 
@@ -59,9 +62,12 @@ log = logging.getLogger("mirror.prefetch")
 
 
 class Prefetching:
-    """Reports the prefetch jobs of this node (`wishes`) and of others, and starts and reports `rollouts`.
+    """Starts prefetches, and reports the prefetch jobs of this node and of other nodes.
 
-    `joined` returns whether a new node has the images that it should have before it accepts pods.
+    - `wishes` is this node's queue of prefetch jobs.
+    - `rollouts` tracks the prefetch commands that were started at this agent.
+    - `joined` returns whether this node has the images that a new node should have before it accepts pods.
+    - `pushed` returns the digest of a pushed image, by its name.
     """
 
     def __init__(
@@ -83,10 +89,13 @@ class Prefetching:
         """The last reports of each member, least recently asked first."""
 
     async def answer(self, query: QueryParams) -> object:
-        """The jobs `here`, those of the other `nodes` that have any, and the `rollouts`."""
+        """Return the prefetch jobs and rollouts.
+
+        In the result, `here` has this node's jobs, and `nodes` has those of the other nodes that have any.
+        """
         if "rollouts" in query:
             return {"rollouts": self._rollouts.view()}
-        here = {"joined": self._joined(), "here": _shown([Report.of(each) for each in self._wishes.all()])}
+        here = {"joined": self._joined(), "here": _reports_json([Report.of(each) for each in self._wishes.all()])}
         if "here" in query:
             return here
         async with self._lock:
@@ -96,7 +105,9 @@ class Prefetching:
                 self._next_at = clock() + TURN_S
         return here | {
             "nodes": [
-                {"name": name, "images": _shown(reports)} for name, reports in sorted(self._reports.items()) if reports
+                {"name": name, "images": _reports_json(reports)}
+                for name, reports in sorted(self._reports.items())
+                if reports
             ],
             "rollouts": self._rollouts.view(),
         }
@@ -113,7 +124,7 @@ class Prefetching:
             answer = await self._node.ask(name, write_question([], wish=False), ANSWER_S_MAX)
             self._reports[name] = read_reports(answer)
         except (UnansweredError, ValueError):
-            self._reports[name] = before  # an unresponsive member may only be busy
+            self._reports[name] = before  # keep the old reports, because the member may only be busy
 
     def start(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Start the prefetch that a query describes. Raises ValueError, which says what is wrong."""
@@ -134,12 +145,16 @@ class Prefetching:
 
 
 def read_images(query: Mapping[str, str]) -> list[str]:
-    """The full names of the images in a command. Raises ValueError."""
+    """Return the full names of the images in a query. Raises `ValueError` if a name is invalid."""
     return list(dict.fromkeys(map(image_name, filter(None, query.get("images", "").split(",")))))
 
 
 def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Member]:
-    """The members with these names, or in this zone, or all of them. Raises ValueError if one is missing."""
+    """Select the members in `zone` or, if that is None, those in the comma-separated `names`.
+
+    An empty `names` or "all" selects all members. Job agents are never selected. Raises `ValueError` if the zone is
+    empty or a named member does not exist.
+    """
     members = [each for each in members if JOBS not in each.attributes]  # a job agent has no runtime
     if zone is not None:
         chosen = [member for member in members if member.zone == zone]
@@ -153,7 +168,9 @@ def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Memb
 
 
 def read_parallelism(text: str, nodes: int) -> int:
-    """How many nodes fetch at a time, from a number such as `8` or a percentage such as `10%`, rounded up."""
+    """Parse how many of the `nodes` fetch at a time: a number such as `8`, or a percentage such as `10%`
+    (rounded up).
+    """
     number = text.removesuffix("%")
     if not (number.isascii() and number.isdecimal() and len(number) < 6 and int(number)):
         raise ValueError("parallelism: a number of nodes, or a percentage such as 10%")
@@ -170,12 +187,12 @@ def _read_timeout(text: str | None) -> float:
     return seconds
 
 
-def _shown(reports: Sequence[Report]) -> list[dict[str, Any]]:
+def _reports_json(reports: Sequence[Report]) -> list[dict[str, Any]]:
     return [asdict(each) | {"state": each.state.value} for each in reports]
 
 
 def prefetch_routes(prefetching: Prefetching, may: Callable[[Request], bool]) -> list[Route]:
-    """The routes to add to the client listener. `may` decides whether a request may start a prefetch."""
+    """Create the routes for the client listener. `may` decides whether a request is authorized to start a prefetch."""
 
     async def prefetch(request: Request) -> Response:
         if request.method != "POST":

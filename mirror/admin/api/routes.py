@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from mirror.upstream.health import Condition
 
     Answer = Callable[[QueryParams], Awaitable[object]]
+    """A request handler: an async function from a request's query to the JSON value of the response."""
 
 PREFIX: Final = "/-/api"
 
@@ -73,7 +74,7 @@ class QuestionError(Exception):
 
 
 def create_local_api(answers: Mapping[str, Answer], events: EventStream | None = None) -> Starlette:
-    """The app to mount at `PREFIX`. `answers` maps each path to a function from the query to the JSON value."""
+    """Create the app to mount at `PREFIX`. `answers` maps the name of each route to its handler."""
 
     def route(name: str, answer: Answer) -> Route:
         async def endpoint(request: Request) -> Response:
@@ -86,10 +87,12 @@ def create_local_api(answers: Mapping[str, Answer], events: EventStream | None =
 
     async def unknown(request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)
-        asked = f"{request.method} {request.url.path.rpartition('/')[2]}"
+        requested = f"{request.method} {request.url.path.rpartition('/')[2]}"
         known = ", ".join(sorted(answers))
         # Programs parse the list of routes from this exact wording.
-        message = f"no answer to {asked} at this port: there is {known}, by GET; commands ask the agent's client port"
+        message = (
+            f"no answer to {requested} at this port: there is {known}, by GET; commands ask the agent's client port"
+        )
         return as_json({"error": message}, error.status_code)
 
     routes = [route(name, answer) for name, answer in answers.items()]
@@ -114,17 +117,19 @@ def describe_node(
     refusing_caches: Callable[[], list[str]] = list,
     cpu_shortage: Callable[[], Mapping[str, float] | None] = lambda: None,
 ) -> Callable[[], dict[str, Any]]:
-    """Return a function that describes this agent and what it knows of other members. It reveals no secret.
+    """Return a function that describes this agent and what it knows of other members. The description has no secrets.
 
     | argument | provides |
     |---|---|
     | `condition` | the health of the registries |
     | `refused` | the number of peer requests that failed authentication |
-    | `switches` | the state of the kill switches, here and everywhere |
+    | `switches` | the state of this agent's kill switch and of the cluster-wide one |
     | `rules` | the rules that apply to each registry (`mirror.pull.policy_overview`) |
     | `alone` | why the agent has not joined a cluster, if it should have |
     | `not_prefetched` | the configured images that could not be prefetched, each with its `reason` |
     | `settings_state` | `mirror.config.reload.LiveSettings.state` |
+    | `refusing_caches` | the pull-through caches that refuse the agent because it has no login |
+    | `cpu_shortage` | the agent's most recent shortage of CPU time, or None |
     """
 
     def describe() -> dict[str, Any]:
@@ -186,7 +191,8 @@ def answer_node(describe: Callable[[], dict[str, Any]]) -> Answer:
 def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> Answer:
     """The handler of `explain`, which describes how the image or object in the query would be pulled.
 
-    With `known`, a digest can be abbreviated, and needs no repository if this node served the object recently.
+    If `known` is passed, the query may abbreviate a digest. It may also omit the repository if this node served the
+    object recently.
     """
 
     async def answer(query: QueryParams) -> object:
@@ -207,7 +213,7 @@ def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> A
 
 
 def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
-    """The registry (by default `docker.io`) and the digest in a query. Raises `QuestionError`."""
+    """Parse the registry (by default `docker.io`) and the digest from a query. Raises `QuestionError`."""
     try:
         return parse_registry(query.get("registry", "docker.io")), Digest.parse(query.get("digest", ""))
     except InvalidReferenceError as error:
@@ -217,7 +223,8 @@ def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
 def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
     """The handler of `herd`, which asks the nodes that are downloading an object for their progress.
 
-    With `known`, the digest can be abbreviated, and the registry defaults to that of the last request for the object.
+    If `known` is passed, the query may abbreviate the digest, and the registry defaults to that of the last request for
+    the object.
     """
 
     async def answer(query: QueryParams) -> object:
@@ -232,7 +239,7 @@ def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
 
 
 def answer_part(own_part: Callable[[str, Digest], Part]) -> Answer:
-    """The handler through which other nodes get this node's progress with an object, for their `herd`."""
+    """The handler that reports this node's progress with an object to another node that is running `skvaller herd`."""
 
     async def answer(query: QueryParams) -> object:
         return own_part(*read_object(query))

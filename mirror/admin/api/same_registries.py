@@ -1,9 +1,10 @@
 """Checks that a registry name means the same registry to other members as to this node.
 
-Two clusters that share a secret and can reach each other merge into one. Their nodes then share resolved tags, even for
-different registries that only have the same name, so one cluster gets the other's images. To detect that, this node
-asks its registry for the manifests that other members verified recently. The same registry would have them, even if the
-tag has moved since.
+Two clusters that share a secret and can reach each other merge into one. Their nodes then share resolved tags. If each
+cluster has its own registry under the same name, one cluster gets the other's images.
+
+To detect this, the node asks its own registry for the manifests that other members recently verified at theirs. If it
+is the same registry, it has those manifests, even if their tags have moved since.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 TAGS_MAX: Final = 8
 """The number of recent tags that are checked. Each costs one request to a registry."""
 REGISTRY_S_MAX: Final = 5.0
+"""The timeout for one request to a registry."""
 
 
 def answer_same_registries(tags: ClusterTags, upstream: Source) -> Answer:
@@ -33,13 +35,13 @@ def answer_same_registries(tags: ClusterTags, upstream: Source) -> Answer:
     async def answer(_: QueryParams) -> object:
         verified = tags.verified_elsewhere(TAGS_MAX)
         known = await asyncio.gather(*(_may_have(upstream, each) for each in verified))
-        return {"unknown": [_shown(each) for each, is_known in zip(verified, known, strict=True) if not is_known]}
+        return {"unknown": [_as_json(each) for each, is_known in zip(verified, known, strict=True) if not is_known]}
 
     return answer
 
 
 async def _may_have(upstream: Source, verified: Verified) -> bool:
-    """False only if the registry answers an anonymous request for the manifest with 404."""
+    """Whether the registry may have the manifest. False only if it answers an anonymous request with 404."""
     try:
         async with asyncio.timeout(REGISTRY_S_MAX):
             await upstream.resolve(Request(verified.repository, Kind.MANIFEST, verified.digest, accept=ACCEPT))
@@ -50,6 +52,6 @@ async def _may_have(upstream: Source, verified: Verified) -> bool:
     return True
 
 
-def _shown(verified: Verified) -> dict[str, Any]:
+def _as_json(verified: Verified) -> dict[str, Any]:
     image = f"{verified.repository}:{verified.tag}"
     return {"image": image, "digest": str(verified.digest), "member": verified.member}

@@ -3,9 +3,9 @@
     GET /-/api/savings   this node's totals, and the sum over all nodes that have reported theirs
     GET /-/savings       on the peer port: this node's totals
 
-Each agent counts from its own start. Members are polled only when a client requests the sum. A poll first asks the
-members that were never asked. Later polls refresh the `RENEWED_MAX` oldest reports, so their cost does not grow with
-the cluster.
+Each agent counts from its own start. Members are polled only when a client requests the sum. While there are members
+that have never been asked, a poll asks those. After that, each poll refreshes only the `RENEWED_MAX` oldest reports, so
+its cost does not grow with the cluster.
 """
 
 from __future__ import annotations
@@ -29,13 +29,18 @@ if TYPE_CHECKING:
 LOOK_S: Final = 2.0
 """The time limit of one poll. The remaining members are asked in the next one."""
 RENEWED_MAX: Final = 64
+"""The maximum number of reports that one poll refreshes."""
 TURN_S: Final = 2.0
 """The minimum time between polls. A request within this time gets the cached reports."""
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """What clients were served, and how much came from registries. A download shared by clients counts once there."""
+    """The totals that an agent has served to its clients, and how much of that came from registries.
+
+    `bytes` and `pulls` count what was served. `upstream_bytes` and `upstream_pulls` count what came from registries. A
+    download that several clients share counts only once in `upstream_bytes`.
+    """
 
     bytes: int = 0
     upstream_bytes: int = 0
@@ -71,45 +76,51 @@ class Savings:
         self._next_at = float("-inf")
 
     async def answer(self, _: QueryParams) -> object:
-        """The totals `here` and in the `cluster`. `told` is how many of the `nodes` have reported."""
+        """Return the totals of this node (`here`) and of the `cluster`.
+
+        `nodes` is the number of nodes, and `told` is the number of nodes whose totals are included.
+        """
         async with self._lock:
             clock = asyncio.get_running_loop().time
             if clock() >= self._next_at:
                 await self._poll()
                 self._next_at = clock() + TURN_S
         here = given_here(self._metrics)
-        told = [here, *(each for each in self._reports.values() if each)]
-        total = Given(*(sum(getattr(each, field.name) for each in told) for field in fields(Given)))
+        reported = [here, *(each for each in self._reports.values() if each)]
+        total = Given(*(sum(getattr(each, field.name) for each in reported) for field in fields(Given)))
         return {
             "here": _saved(here),
             "cluster": _saved(total),
-            "told": len(told),
+            "told": len(reported),
             "nodes": 1 + len(self._node.members()),
         }
 
     async def _poll(self) -> None:
         members = {member.name for member in self._node.members()}
-        self._reports = {name: given for name, given in self._reports.items() if name in members}
+        self._reports = {name: totals for name, totals in self._reports.items() if name in members}
         unasked = sorted(members - self._reports.keys())
         names = iter(unasked or list(islice(self._reports, RENEWED_MAX)))
         until = asyncio.get_running_loop().time() + LOOK_S
 
         async def ask_some() -> None:
             for name in names:
-                told = await self._ask(name, "/-/savings")
-                given = Given(*(count(told.get(field.name)) for field in fields(Given))) if told else None
+                reported = await self._ask(name, "/-/savings")
+                totals = Given(*(count(reported.get(field.name)) for field in fields(Given))) if reported else None
                 before = self._reports.pop(name, None)
-                self._reports[name] = given or before  # an unresponsive member may only be busy
+                self._reports[name] = totals or before  # keep the old report, because the member may only be busy
                 if asyncio.get_running_loop().time() > until:
                     return
 
         await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
 
 
-def _saved(given: Given) -> dict[str, int]:
-    """Add the savings. Bytes can be downloaded before they are served, so the difference is clamped at zero."""
+def _saved(totals: Given) -> dict[str, int]:
+    """Return the totals as JSON, together with the saved bytes and pulls.
+
+    Bytes can be downloaded before they are served, so the saved bytes are clamped at zero.
+    """
     return {
-        **asdict(given),
-        "saved_bytes": max(0, given.bytes - given.upstream_bytes),
-        "saved_pulls": given.pulls - given.upstream_pulls,
+        **asdict(totals),
+        "saved_bytes": max(0, totals.bytes - totals.upstream_bytes),
+        "saved_pulls": totals.pulls - totals.upstream_pulls,
     }

@@ -40,7 +40,9 @@ if TYPE_CHECKING:
 IMAGES_FOUND_MAX: Final = 50
 """The maximum number of images listed for a partial name."""
 HOLDERS_SHOWN_MAX: Final = 10_000
+"""The maximum number of holders that `find` lists."""
 PULLS_SHOWN: Final = 100
+"""The default number of responses that `pulls` lists."""
 
 RULES_HELP: Final = (
     "The rules that apply to each registry now, from the file and from other nodes. authorize: open serves any node's "
@@ -48,12 +50,15 @@ RULES_HELP: Final = (
 )
 
 _SECRET: Final = ("secret", "token", "password")
-"""A setting with one of these words in its name is shown only as set or not set."""
+"""The words that mark a setting as secret if its name contains one. Such a setting is shown as "set" or "not set"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Views:
-    """The views of one agent. `answering_since` comes from the store, and returns None while containerd is down."""
+    """Builds the views of one agent. A *view* is the JSON response of one route.
+
+    `answering_since` returns the time since which the store has been responding, or None while containerd is down.
+    """
 
     node: Node
     cluster: Cluster
@@ -120,7 +125,10 @@ class Views:
         }
 
     def members(self) -> list[dict[str, Any]]:
-        """All members by name, including this one and those that are gone. `keys` counts their objects and tags."""
+        """List all members by name, including this node and members that are down or have left.
+
+        A member's `keys` is the number of index entries that it advertises, mostly objects and tags.
+        """
         drained = {each.name for each in self.node.holders(DRAINED_KEY, MEMBERS_MAX)}
         if self.node.holds(DRAINED_KEY):
             drained.add(self.settings.name)
@@ -150,9 +158,14 @@ class Views:
     def find(self, what: str) -> dict[str, Any]:
         """Find the nodes that hold a digest or an image. `what` can also be part of an image's name.
 
-        `images` lists the matching images. For a digest or a single match, `holders` lists the nodes that have it (for
-        an image, its manifest). If only other registries have such a repository, `meant` suggests those names. Raises
-        `QuestionError`.
+        The main keys of the result:
+
+        - `images` lists the matching images.
+        - `holders` lists the nodes that have the digest, or the image if exactly one matches.
+        - `without_layers` lists the nodes that have the image's manifest but not its layers.
+        - `meant` suggests names at other registries, if only those have such a repository.
+
+        Raises `QuestionError` if `what` is empty or a malformed digest.
         """
         if not what.strip():
             raise QuestionError(400, "what: an image, a part of its name, or a digest")
@@ -183,19 +196,25 @@ class Views:
                     "givers": transfer.content.givers,
                 }
                 for registry, transfer in self.transfers_here
-                if transfer.readers or transfer.fetched < transfer.size  # otherwise it is only kept for late readers
+                # Omit a finished transfer without readers, which is only kept for requests that come late.
+                if transfer.readers or transfer.fetched < transfer.size
             ],
         }
 
     def pulls(self, after: int = 0, limit: int = PULLS_SHOWN) -> list[dict[str, Any]]:
-        """The latest responses with content, newest first."""
+        """List up to `limit` recent responses that had content, newest first. Entries up to number `after` are
+        omitted.
+        """
         return [asdict(entry) for entry in self.journal.recent(after, limit)]
 
     def settings_shown(self) -> list[dict[str, Any]]:
-        """Every setting with its value and help, and the registry rules in force. Secrets are only set or not set."""
+        """List the settings with their values and help texts, and the registry rules in force.
+
+        Secret settings are shown only as "set" or "not set".
+        """
         values = {each.name: getattr(self.settings, each.name) for each in fields(self.settings)} | {**self.reloaded()}
         shown = [
-            {"name": each.name, "value": _shown(each.name, values[each.name]), "help": help_}
+            {"name": each.name, "value": _display_value(each.name, values[each.name]), "help": help_}
             for each in fields(self.settings)
             if (help_ := each.metadata.get("help"))
         ]
@@ -258,7 +277,7 @@ def _state(member: Member, visibility: Visibility) -> str:
     return member.status.name.lower()
 
 
-def _shown(name: str, value: object) -> object:
+def _display_value(name: str, value: object) -> object:
     if any(word in name for word in _SECRET):
         return "set" if value else "not set"
     if isinstance(value, Mapping):

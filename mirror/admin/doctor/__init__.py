@@ -1,10 +1,10 @@
 """`skvaller doctor`: checks whether pulls on this node go through the mirror, and says what to do if they do not.
 
-`gather` inspects the node and fills in the `facts`. The `checks` turn those facts into findings without any I/O, one
-function for each kind of fault.
+The module `gather` inspects the node and records the results in the classes of `facts`. The functions in `checks` turn
+those facts into findings without any I/O. There is one function for each kind of fault.
 
-The decisive check is a test pull of an image that cannot exist. If the runtime asks the agent for it, pulls go through
-the mirror, whatever the files say.
+The decisive check is a test pull of an image that cannot exist. If the runtime asks the agent for that image, pulls go
+through the mirror, whatever the configuration files say.
 """
 
 from mirror.admin.doctor.checks import diagnose

@@ -15,8 +15,12 @@ if TYPE_CHECKING:
     from mirror.admin.doctor.facts import NodeFacts, Reach
 
 CLOCK_OFFSET_S_MAX: Final = 5.0
-"""The largest clock difference that is not reported. Clocks decide which node resolved a tag last."""
+"""The largest clock difference between nodes that is not reported.
+
+Clocks matter because timestamps decide which digest of a tag is the newest.
+"""
 NAMED_MAX: Final = 5
+"""The maximum number of nodes or zones that a finding lists by name."""
 _OUTAGE_REMEDIES: Final = {
     "down": "Check the registry's status, and this node's name servers, proxy and firewall.",
     "rate_limited": "Wait for the limit to reset, or pull with an account that has a higher limit.",
@@ -119,7 +123,9 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
             "They are not members of this cluster.",
             "Use the same `cluster` setting on all nodes, or a separate secret for each cluster.",
         )
-    if agent["conflicts"] or agent["dropped_messages"].get("own_name"):  # the agent that exits, and the one that stays
+    # Of two agents with the same name, the one that exits counts `conflicts`, and the one that stays drops `own_name`
+    # messages.
+    if agent["conflicts"] or agent["dropped_messages"].get("own_name"):
         yield Finding(
             "cluster",
             Level.PROBLEM,
@@ -130,7 +136,7 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_encryption(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn if this node has TLS and some members do not."""
+    """Warn if this node uses TLS for peers and some members do not."""
     if names := (facts.agent or {}).get("unencrypted_members"):
         more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
         yield Finding(
@@ -143,7 +149,7 @@ def check_encryption(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_registries(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn if a registry's name means another registry on some member."""
+    """Warn if another member reaches a different registry than this node does under the same name."""
     if not facts.unknown_images:
         return
     image = facts.unknown_images[0]
@@ -218,7 +224,7 @@ def check_packets(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_rates(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn about links between nodes that carry almost nothing."""
+    """Warn about links between nodes that carry less than 32 kB/s."""
     remedy = (
         "Check the links of both nodes (`ip -s link`, `ethtool`: errors, speed, duplex) and any traffic limits "
         "between them (`tc qdisc`, bandwidth annotations of pods)."
@@ -242,7 +248,9 @@ def check_rates(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_outages(facts: NodeFacts) -> Iterator[Finding]:
-    """Report registries that are down or rate limited. Pods may not notice, so the operator must be told."""
+    """Report registries that are down or rate limited. The mirror can hide an outage, so operators may not know
+    of it.
+    """
     for name, status in _outages(facts).items():
         state = status["state"].replace("_", " ")
         yield Finding(
@@ -263,7 +271,7 @@ def _tls_remedy(reason: str) -> str:
 
 
 def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn about registries that the runtime can reach and the agent cannot."""
+    """Warn about registries that only the runtime can reach, and about caches that refuse the agent without a login."""
     for name, why in (facts.agent or {}).get("cut_off_registries", {}).items():
         yield Finding(
             "registries",

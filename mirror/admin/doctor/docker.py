@@ -1,7 +1,8 @@
-"""Docker Engine: whether `docker pull` goes through the mirror, and whether this node shares Docker's images.
+"""The doctor's checks of Docker Engine: whether `docker pull` uses the mirror, and whether its images are shared.
 
-The proof is a real pull of an image that cannot exist. An engine that has a mirror for Docker Hub alone has to pull it
-from there, so it asks Docker Hub for a name among the official images that nobody can register.
+The proof is a real pull of an image that cannot exist. Normally that image is at a registry that does not exist. Some
+engines can use a mirror only for Docker Hub. Their test pull uses a random name in Docker Hub's `library/` namespace,
+where users cannot publish images.
 """
 
 from __future__ import annotations
@@ -35,15 +36,19 @@ if TYPE_CHECKING:
     Agent = Mapping[str, Any]
 
 PROBE_S_MAX: Final = 20.0
+"""The maximum time to wait for the test pull to reach the agent."""
 PROBE_S_STEP: Final = 0.2
+"""The interval at which the agent is asked whether the test pull has reached it."""
 INSTALL_AGAIN: Final = "Run `skvaller install --reload-docker`."
 
 
 @dataclass(frozen=True, slots=True)
 class DockerFacts:
-    """The facts about Docker. `asked` says whether the test pull reached the agent; if it is None, `error` says why.
+    """The facts about Docker.
 
-    `outdated` has the hosts.toml files that `skvaller configure --runtime docker` would change, or fails to handle.
+    - `asked` says whether the test pull reached the agent. If it is None, the pull could not be tried, and `error` says
+      why.
+    - `outdated` has the hosts.toml files that `skvaller configure --runtime docker` would change or cannot handle.
     """
 
     machine: Machine | None
@@ -53,12 +58,12 @@ class DockerFacts:
 
     @property
     def alone(self) -> bool:
-        """Whether containerd is only a part of Docker here."""
+        """Whether containerd serves only Docker on this machine."""
         return self.machine is not None and self.machine.docker_only
 
 
 def is_docker_host(node: NodeFacts) -> bool:
-    """Whether Docker is the runtime of this machine, even if it is stopped. Then nothing needs containerd's CRI."""
+    """Whether Docker is this machine's runtime, even if it is stopped. Such a machine needs no CRI plugin."""
     if node.docker is None or node.docker.machine is None:
         return False
     return node.docker.alone or not (node.docker.machine.kubelet or node.runtime.serves_pods)
@@ -92,7 +97,10 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
 
 
 def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
-    """A file that lists the mirror, and was only written with other options of `configure`, is not out of date."""
+    """Whether a change that `skvaller configure` would make means that the file is out of date.
+
+    A file that already lists the mirror is not out of date if it was only written with other options of `configure`.
+    """
     if change.action is Action.CHANGED and not change.detail:
         text = read(change.path) or ""
         return agent_url not in text or has_referrers(text, agent_url) != referrers
@@ -100,7 +108,10 @@ def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
 
 
 def _is_pushed(change: Change, agent_url: str) -> bool:
-    """Whether the agent is the registry in this file. Docker's settings for that name do not apply then."""
+    """Whether the file is for a registry of pushed images, which has the agent as its server.
+
+    Docker's own settings for such a registry name do not apply.
+    """
     with suppress(FileTextError, OSError):
         return f'\nserver = "{agent_url}"\n' in (read(change.path) or "")
     return False
@@ -124,7 +135,7 @@ async def _probe(agent_url: str, image: str) -> bool:
 
 
 def check_docker(node: NodeFacts) -> Iterator[Finding]:
-    """All findings about Docker."""
+    """Run all checks of Docker."""
     facts, agent = node.docker, node.agent
     if facts is None:
         return

@@ -1,4 +1,4 @@
-"""The facts that the doctor collects about a node. A fact that is not available is None, or an error message."""
+"""The facts that the doctor collects about a node. An unavailable fact is None or empty, often with an error text."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.podman import Review
 
 PROBE_REGISTRY: Final = "skvaller-doctor.invalid"
-"""The registry of the test pull. No name below `invalid` ever exists (RFC 2606, section 2)."""
+"""The registry of the test pull. The top-level domain `invalid` is guaranteed not to exist (RFC 2606, section 2)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """The runtime at a socket. `version` is empty if it is unknown, and `serves_pods` means that it has a CRI plugin.
+    """The facts about the containerd that listens at `socket`.
 
-    `has_igzip` says whether it finds that program; None if its process cannot be inspected, as from a pod.
-    `snapshotter` is the one that it reports for pods, if any.
+    - `version` is empty if it is unknown. `text` is the name and version for messages.
+    - `serves_pods` is True if containerd has its CRI plugin, through which the kubelet pulls.
+    - `has_igzip` says whether containerd finds igzip, a faster gzip. It is None if containerd's process cannot be
+      inspected, as from a pod.
+    - `snapshotter` is the snapshotter that containerd reports for pods, if any.
     """
 
     socket: Path
@@ -36,7 +39,13 @@ class Runtime:
 
 @dataclass(frozen=True, slots=True)
 class HostsFile:
-    """A hosts.toml: the URLs of its hosts in order, each with its capabilities, or the error from reading it."""
+    """One hosts.toml file.
+
+    - `directory` is the name of its directory: a registry, or `_default`.
+    - `hosts` lists the URLs of its hosts in order, each with its capabilities.
+    - `error` says why the file could not be read.
+    - `has_server` says whether the file has a `server` key.
+    """
 
     directory: str
     path: Path
@@ -47,7 +56,11 @@ class HostsFile:
 
 @dataclass(frozen=True, slots=True)
 class PodmanMirror:
-    """A mirror in podman's drop-in. Images with `prefix` are pulled from `location`, or else from `place`."""
+    """A mirror in the drop-in file that `skvaller configure` writes for podman.
+
+    podman pulls images whose names start with `prefix` from the mirror at `location`. If that fails, it falls back to
+    the registry at `place`.
+    """
 
     prefix: str
     place: str
@@ -56,7 +69,7 @@ class PodmanMirror:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The result of the test pull: whether it reached the agent, or None if it could not be tried."""
+    """The result of the test pull. `asked` says whether it reached the agent, and is None if it could not be tried."""
 
     asked: bool | None
     error: str = ""
@@ -80,22 +93,25 @@ class NodeFacts:
     | field | meaning |
     |---|---|
     | `agent` | the agent's description of itself (`mirror.admin.api.routes.answer_node`) |
-    | `foreign` | another program answers at the agent's URL |
-    | `settings_error` | why the settings file is refused, if no agent is running |
-    | `certs_dir` | containerd's `config_path`, which may be a list |
+    | `foreign` | whether a program other than an agent answers at the agent's URL |
+    | `settings_error` | why the settings file is invalid, if no agent is running |
+    | `certs_dir` | containerd's `config_path`, which may list several directories separated by colons |
     | `config_path_advice` | how to set `config_path` in this node's files, if it is not set |
-    | `combined_dir` | whether the path exists that the transfer service reads for such a list |
-    | `hosts` | None if the directory of hosts.toml files does not exist |
-    | `podman`, `podman_review` | podman's mirrors on this machine; the review is None without our drop-in |
-    | `reach`, `reached_by` | other nodes' ports as seen from here, and this node's as seen from each of them |
+    | `combined_dir` | whether such a list exists as one path, which is how containerd's transfer service reads it |
+    | `hosts` | the hosts.toml files, or None if their directory is missing or unreadable |
+    | `podman` | the mirrors on this machine that podman is configured to use |
+    | `podman_review` | the result of checking Skvaller's drop-in file for podman, or None if there is no such file |
+    | `reach` | the results of connecting to other nodes' ports from here |
+    | `reached_by` | the results of other nodes connecting to this node's ports |
     | `packet_bytes` | for each node whose large packets are lost, the largest size that arrives |
     | `loses_large_from_here` | the nodes at which this node's large packets do not arrive |
-    | `slow`, `slow_from_here` | the nodes that send almost nothing to this node, and that get almost nothing from it |
+    | `slow` | the nodes from which this node receives less than 32 kB/s |
+    | `slow_from_here` | the nodes that receive less than 32 kB/s from this node |
     | `clock_offsets_s` | how far each other node's clock is ahead |
     | `unknown_images` | images from another registry of the same name (`mirror.admin.api.same_registries`) |
     | `old_layout` | a directory with images that the agent does not use |
     | `pushed` | the local API's list of pushed images |
-    | `full_directories` | as in `mirror.admin.api.disks` |
+    | `full_directories` | the agent's directories that have no free space (`mirror.admin.api.disks`) |
     | `unprotected` | one private repository for each registry whose images are shared without protection |
     """
 

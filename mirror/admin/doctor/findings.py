@@ -18,12 +18,16 @@ class Level(IntEnum):
     UNKNOWN = -1
     """The check could not be made from here."""
     HINT = -2
-    """Nothing is wrong, but pulls could be faster."""
+    """Nothing is wrong, but the operator may want to know or improve something."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of the check named `check`: `what` was found, `why` it matters, and the `remedy`."""
+    """The result of one check.
+
+    `check` is the name of the check, `what` says what was found, `why` says why it matters, and `remedy` says what to
+    do.
+    """
 
     check: str
     level: Level

@@ -1,6 +1,6 @@
 """Collects the doctor's facts from the agent's local API, the runtime's socket, files, and other nodes' ports.
 
-A failure becomes a fact too, and every wait has a timeout.
+A failure to collect a fact does not raise an exception. It is recorded in the facts. Every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -44,16 +44,20 @@ if TYPE_CHECKING:
     Agent = Mapping[str, Any]
 
 CONNECT_S_MAX: Final = 2.0
+"""The timeout for connecting to a port of another node."""
 MEMBERS_TRIED_MAX: Final = 16
-"""In a larger cluster, this many members are chosen at random."""
+"""The maximum number of members that are probed. In a larger cluster, they are chosen at random."""
 DIRECTORIES_MAX: Final = 10_000
+"""The maximum number of hosts.toml files that are read."""
 HEAD_BYTES_MAX: Final = 4096
+"""The maximum size of a header field in another node's response."""
 
 PROBE_S_MAX: Final = 10.0
+"""The maximum time to wait for the test pull to reach the agent."""
 PROBE_S_STEP: Final = 0.2
-"""How long to wait for the test pull to reach the agent, and how often to check."""
+"""The interval at which the agent is asked whether the test pull has reached it."""
 RELOAD_S: Final = POLL_S + 1.0
-"""An agent has read a changed settings file after this time."""
+"""The time within which an agent notices that its settings file has changed."""
 DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
 
 
@@ -61,8 +65,10 @@ DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
 class Places:
     """The sockets and files to inspect.
 
-    `certs_dir` defaults to containerd's `config_path`. `socket` defaults to the one that the agent uses, or else to
-    containerd's default. `settings` is the agent's settings file, which is checked if no agent answers.
+    - `certs_dir` has the hosts.toml files. It defaults to containerd's `config_path`.
+    - `config` is containerd's configuration file.
+    - `socket` is containerd's socket. It defaults to the one that the agent uses, or else to containerd's default.
+    - `settings` is the agent's settings file, which is checked if no agent answers.
     """
 
     agent_url: str
@@ -124,7 +130,10 @@ async def gather(places: Places) -> NodeFacts:
 
 
 async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
-    """The agent's description of itself. Otherwise the error, and whether another program answered."""
+    """Request the agent's description of itself.
+
+    Returns the description or None, the error message, and whether a program other than an agent answered.
+    """
     try:
         return await asyncio.to_thread(ask_agent, url, "node"), "", False
     except NoAgentError as error:
@@ -134,7 +143,7 @@ async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
 
 
 def _reload_in_s(agent: Agent) -> float:
-    """How long the agent may still take to notice an edit of its settings file that was made just now."""
+    """Return how long to wait until the agent has noticed the latest edit of its settings file. May be negative."""
     try:
         age_s = time.time() - Path(agent["settings"]["file"]).stat().st_mtime if agent["settings"]["file"] else RELOAD_S
     except (KeyError, OSError):
@@ -153,7 +162,7 @@ def _settings_error(file: Path | None) -> str:
 
 
 async def _ask_more(url: str, agent: Agent | None, question: str) -> Mapping[str, Any]:
-    """A response of the local API; empty if no agent runs, or if it is too old to have that route."""
+    """Request the route `question` of the local API. The result is empty if no agent runs or the request fails."""
     try:
         return {} if agent is None else await asyncio.to_thread(ask_agent, url, question)
     except AgentError:
@@ -183,7 +192,7 @@ async def _ask_runtime(socket: Path, agent_url: str | None, hosts: Sequence[Host
 
 
 async def _ask_snapshotter(socket: Path) -> str:
-    """The snapshotter for pods. This also works from a pod, where containerd's configuration cannot be read."""
+    """Ask containerd for its snapshotter for pods. This also works in a pod, which cannot read its configuration."""
     from mirror.stores.containerd.unpacking import PODS, connect  # noqa: PLC0415
 
     with suppress(UnavailableError):
@@ -197,7 +206,7 @@ async def _probe(
 ) -> Probe:
     """Wait until the running test pull reaches the agent, ends or times out. Raises `NoCriError`.
 
-    The runtime asks its mirrors first, so there is no need to wait for the pull to fail.
+    The runtime asks its mirrors before the registry, so the result is usually known before the pull fails.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)
@@ -221,7 +230,7 @@ async def _probe(
 
 
 def _old_layout(agent: Agent) -> str:
-    """The directory of a store that the agent does not use and that has images; "" when there is none."""
+    """Return the agent's `layout_dir` if it contains images although the agent uses containerd's store, or else ""."""
     directory = str(agent.get("layout_dir", ""))
     return directory if agent.get("store") == CONTAINERD and directory and has_blobs(Path(directory)) else ""
 
@@ -268,7 +277,7 @@ def _read_hosts_file(directory: str, path: Path) -> HostsFile:
 
 
 def _read_podman(path: Path) -> tuple[PodmanMirror, ...]:
-    """The mirrors on this machine in our drop-in for registries.conf; none when there is no such file."""
+    """Return the loopback mirrors in Skvaller's drop-in file for podman. Empty if the file is missing or invalid."""
     try:
         with path.open("rb") as file:
             tables = parse_toml(file.read(FILE_BYTES_MAX).decode()).get("registry", [])
@@ -301,7 +310,10 @@ async def _ask_reach(url: str) -> dict[str, Any]:
 
 
 async def _probe_members(agent: Agent) -> dict[str, Any]:
-    """Probe other nodes' ports from here, for an agent that cannot. Those nodes count this as a refused connection."""
+    """Probe other nodes' ports from this process, because the agent is too old to do so.
+
+    This process does not authenticate as a member, so the other nodes count each probe as a refused connection.
+    """
     members: list[Agent] = list(agent.get("members", ()))
     members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
     reach = [_reach(each["name"], each["address"], each[f"{use}_port"], use) for each in members for use in _PORTS]

@@ -1,6 +1,6 @@
-"""Lets an agent check itself, for the live page and `skvaller status`: the doctor's checks that need no I/O.
+"""Lets an agent check itself, for the live page and `skvaller status`. It runs doctor checks that need no I/O.
 
-`skvaller doctor` also checks files and other nodes' ports, and runs a test pull.
+`skvaller doctor` does more: it also checks files and other nodes' ports, and runs a test pull.
 """
 
 from __future__ import annotations
@@ -25,17 +25,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 KEPT_S: Final = 2.0
-"""How long the findings are cached. An open page polls every second, and there may be many members."""
+"""How long the findings are cached. An open live page needs them every second, and they cover all members."""
 
 START_S: Final = 5.0
-"""For this long after the start, a store that has not answered yet is not reported."""
+"""The time after the agent's start during which a store that has not responded yet is not reported as a problem."""
 
 
 class OwnProblems:
-    """The agent's current problems.
+    """Finds and caches the agent's current problems.
 
-    `describe` returns the agent's state (`mirror.admin.api.routes.describe_node`), and `refused` the reasons for which
-    it recently refused members. `started_at` is the agent's start (`time.monotonic`).
+    - `describe` returns the agent's state (`mirror.admin.api.routes.describe_node`).
+    - `refused` returns the reasons for which the agent recently refused members.
+    - `started_at` is the time of the agent's start, from `time.monotonic`.
     """
 
     def __init__(
@@ -44,15 +45,15 @@ class OwnProblems:
         self._describe = describe
         self._refused = refused
         self._found: list[dict[str, str]] = []
-        self._good_until = 0.0
+        self._cached_until = 0.0
         self._started_at = started_at
 
     def look(self) -> list[dict[str, str]]:
-        """The warnings and problems, worst first, each with `check`, `level`, `what`, `why` and `remedy`."""
-        if time.monotonic() >= self._good_until:
+        """Return the warnings and problems, worst first. Each has the fields of a `Finding`."""
+        if time.monotonic() >= self._cached_until:
             agent = self._describe()
             if time.monotonic() - self._started_at < START_S:
-                agent = {**agent, "store_answers": True}  # its first answer may still be on its way
+                agent = {**agent, "store_answers": True}  # the store's first response may still be on its way
             findings = [each for each in find(agent, self._refused()) if each.level > Level.OK]
             self._found = [
                 {
@@ -64,13 +65,14 @@ class OwnProblems:
                 }
                 for each in sorted(findings, key=lambda each: -each.level)
             ]
-            self._good_until = time.monotonic() + KEPT_S
+            self._cached_until = time.monotonic() + KEPT_S
         return self._found
 
 
 def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     """All findings about an agent. `refused` has the reasons for which it recently refused members."""
-    # These counters include refusals from long ago. Current ones are reported below.
+    # Zero the counters of refusals, because they include refusals from long ago. Current ones are reported from
+    # `refused` below.
     now = {**agent, "refused_connections": 0, "refused_peers": 0, "dropped_messages": {}}
     runtime = Runtime(Path(agent["containerd_socket"]))
     facts = NodeFacts("", now, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
@@ -81,7 +83,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     yield from check_kept_layers(agent)
     yield from check_prefetching(agent)
     yield from check_cpu(agent)
-    if agent["members"] or agent["alone"] or not agent["seeds"]:  # otherwise it is still joining
+    if agent["members"] or agent["alone"] or not agent["seeds"]:  # otherwise the agent is still joining
         yield from check_members(facts)
     yield from check_secret(facts)
     yield from check_encryption(facts)

@@ -12,8 +12,9 @@ if TYPE_CHECKING:
     from mirror.admin.doctor.facts import NodeFacts
 
 IMAGES_NAMED_MAX: Final = 3
+"""The maximum number of images or nodes that a finding lists by name."""
 NEAR_LIMIT_PERCENT: Final = 80
-"""The alert SkvallerPushedImagesNearLimit has the same threshold."""
+"""The share of a limit for pushed images at which the doctor warns. SkvallerPushedImagesNearLimit alerts there too."""
 _WITHOUT_SPACE: Final = {
     "spool_dir": "Pulls work. The agent shares downloads through a limited amount of memory instead.",
     "layout_dir": "Pulls work, but this node keeps no new images to share.",
@@ -34,7 +35,7 @@ def check_disks(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Warn if the agent has seen this node lose the layers that it pulls."""
+    """Warn if the agent reports that this node does not keep the layers that it pulls."""
     if reason := agent.get("layers_not_kept"):
         if "disk_free_min" in reason:
             remedy = "Free space on that disk, or lower disk_free_min (in the chart diskFreeMin) if the kubelet allows."

@@ -24,10 +24,10 @@ REMOTE_SNAPSHOTTERS: Final = {
     "overlaybd": "overlaybd (Artifact Streaming on AKS)",
     "gcfs": "GKE image streaming",
 }
-"""Snapshotters that download layers themselves, by a part of their name."""
+"""The snapshotters that download layers themselves. Maps a part of the snapshotter's name to its product name."""
 
 OPT_PROGRAMS: Final = "/opt/containerd/bin"
-"""containerd adds this directory to its PATH after it has started."""
+"""A directory that containerd adds to its PATH after it has started, so its initial environment does not show it."""
 
 
 def has_igzip(runtime_socket: Path) -> bool | None:

@@ -1,8 +1,8 @@
 """ASGI middleware that requires a token from clients that open the live page from another machine.
 
 A program sends the token as `Authorization: Bearer TOKEN`. A browser passes it once as `/-/?token=TOKEN`, and then gets
-a cookie that scripts cannot read and other sites do not send. The connection is not encrypted, so put a TLS proxy in
-front on an untrusted network.
+a cookie. Scripts cannot read that cookie, and the browser does not send it with requests from other sites. The
+connection is not encrypted, so on an untrusted network, put a TLS proxy in front of the page.
 """
 
 from __future__ import annotations
