@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.core.content.source import Content, Source
-    from mirror.core.oci import Descriptor, Repository
+    from mirror.core.oci import Descriptor, Digest, Repository
     from mirror.pull.policy import Policy
     from mirror.upstream.source import Upstream
 
@@ -61,19 +61,15 @@ class PrivateImages:
         self._found: dict[str, Repository] = {}  # one private repository of each registry
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object."""
-        return await self._source.resolve(request)
+        """Describe an object. containerd may send its credentials only with this request for a manifest."""
+        descriptor = await self._source.resolve(request)
+        self._schedule_check(request, descriptor.digest)
+        return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Open an object. For a manifest that was requested with credentials, schedule a check."""
+        """Open an object."""
         content = await self._source.open(request)
-        repository, authorization = request.repository, request.authorization
-        is_new = repository not in self._checks and len(self._checks) < REPOSITORIES_MAX
-        is_candidate = is_new and request.kind is Kind.MANIFEST and self._needs_check(repository.registry)
-        if is_candidate and authorization and not _is_anonymous(authorization):
-            delay_s = 0 if is_basic(authorization) else self._rng.uniform(*TOKEN_DELAY_S)
-            anonymous = Request(repository, Kind.MANIFEST, request.digest, accept=request.accept)
-            self._checks[repository] = asyncio.create_task(self._check(anonymous, delay_s, self._hurry))
+        self._schedule_check(request, content.descriptor.digest)
         return content
 
     async def answer(self, _query: object) -> object:
@@ -90,6 +86,17 @@ class PrivateImages:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _schedule_check(self, request: Request, digest: Digest) -> None:
+        """Schedule a repository's check when one of its manifests is first served to a client with credentials."""
+        repository, authorization = request.repository, request.authorization
+        if request.kind is not Kind.MANIFEST or not authorization or repository in self._checks:
+            return
+        has_space = len(self._checks) < REPOSITORIES_MAX
+        if has_space and self._needs_check(repository.registry) and not _is_anonymous(authorization):
+            delay_s = 0 if is_basic(authorization) else self._rng.uniform(*TOKEN_DELAY_S)
+            anonymous = Request(repository, Kind.MANIFEST, digest, accept=request.accept)
+            self._checks[repository] = asyncio.create_task(self._check(anonymous, delay_s, self._hurry))
 
     def _is_open(self, registry: str) -> bool:
         """Whether a registry is unprotected only because the operator has not decided."""

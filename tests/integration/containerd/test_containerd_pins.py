@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -215,7 +216,6 @@ async def test_an_agent_that_restarts_counts_what_it_pinned_and_forgets_what_is_
 async def test_the_lease_of_an_earlier_release_is_renewed_while_an_agent_runs_and_then_expires(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pin_lease, "LIFETIME_S", 5.0)
     monkeypatch.setattr(pin_lease, "RENEWAL_INTERVAL_S", 0.5)
     monkeypatch.setattr(pins, "SPACE_INTERVAL_S", 0.1)
     registry = await lab.add_registry()
@@ -236,8 +236,13 @@ async def test_the_lease_of_an_earlier_release_is_renewed_while_an_agent_runs_an
             seen.add((await containerd.lease_expiries("k8s.io")).get(LEASE, 0))
             return len(seen - {0}) > 2
 
+        async def expires_soon() -> bool:
+            return max((await containerd.lease_expiries("k8s.io")).values(), default=0) < time.time() + 60
+
         async with running(node, PLENTY):
             await until(is_renewed_twice, 3 * WAIT_S)
+            monkeypatch.setattr(pin_lease, "LIFETIME_S", 2.0)
+            await until(expires_soon, WAIT_S)
         await collected(node, lambda: node.content() == image.objects() - set(image.layers()))
 
 

@@ -31,6 +31,9 @@ FILES = {
     "an empty registry table": {"config.toml": f"version = 2\n[{CRI}.registry] # ours\n[{CRI}.cni]\n"},
     "a table below the registry table": {"config.toml": f"version = 2\n[{CRI}.{LOGIN}"},
     "the newer table in an older file": {"config.toml": f'version = 2\n[plugins."{IMAGES}".{LOGIN}'},
+    "an inline table": {"config.toml": f'version = 2\n[{CRI}]\nregistry = {{config_path = ""}}\n'},
+    "mirrors": {"config.toml": f'version = 2\n[{CRI}.registry.mirrors."a.test"]\nendpoint = ["https://cache.test"]\n'},
+    "tls": {"config.toml": f'version = 2\n[{CRI}.registry.configs."a.test".tls]\ninsecure_skip_verify = true\n'},
     "a misplaced setting": {"config.toml": f'[{CRI}.registry]\nconfig_path = "/misplaced"\n'},
     "an import with the plugin's table": {
         "config.toml": 'version = 2\nimports = ["HERE/more.toml"]\n',
@@ -49,6 +52,9 @@ def containerd() -> tuple[int, ...]:
 
 def follow(advice: str) -> None:
     """Edit the file as the advice says."""
+    if inline := re.match(r"Set (.*) in the existing table \S+ in (\S+),", advice):
+        Path(inline[2]).write_text(Path(inline[2]).read_text().replace('config_path = ""', inline[1]))
+        return
     instruction, _, lines = advice.partition("\n\n")
     found = re.match(r"(Create|Add|Replace|Insert)\D*?(?:line (\d+) of )?(/\S+\.toml)", instruction)
     assert found, advice
@@ -85,7 +91,12 @@ async def test_containerd_starts_and_reads_hosts_files_after_each_advice(lab: La
         file = directory / "config.toml"
         before = str(await plugins(file)) if files else ""
 
-        follow(advise(file, load(file, containerd()) if files else [], containerd(), node.certs_d))
+        advice = advise(file, load(file, containerd()) if files else [], containerd(), node.certs_d)
+        if "move them to hosts.toml files first" in advice:
+            assert name in {"mirrors", "tls"}
+            file.write_text("version = 2\n")
+            advice = advise(file, load(file, containerd()), containerd(), node.certs_d)
+        follow(advice)
 
         after = str(await plugins(file))
         for kept in ("alice", "'max_concurrent_downloads': 5"):
@@ -97,20 +108,3 @@ async def test_containerd_starts_and_reads_hosts_files_after_each_advice(lab: La
         registry.forget()
         await node.pull(image.name)  # only the hosts.toml file says where this registry is
         assert registry.exchanges, name
-
-
-def test_the_advice_names_a_conflicting_setting_and_has_no_line_to_copy(tmp_path: Path) -> None:
-    file = tmp_path / "config.toml"
-    file.write_text(f'version = 2\n[{CRI}.registry.mirrors."registry.test"]\nendpoint = ["https://cache.test"]\n')
-    advice = advise(file, load(file, containerd()), containerd(), tmp_path)
-    assert "move them to hosts.toml files first" in advice
-    assert "config_path =" not in advice
-
-
-async def test_the_advice_for_an_inline_table_is_to_edit_that_table(tmp_path: Path) -> None:
-    file = tmp_path / "config.toml"
-    file.write_text(f'version = 2\n[{CRI}]\nregistry = {{config_path = ""}}\n')
-    advice = advise(file, load(file, containerd()), containerd(), Path("/wanted"))
-    assert advice.startswith(f'Set config_path = "/wanted" in the existing table [{CRI}.registry] in {file},')
-    file.write_text(file.read_text().replace('""', '"/wanted"'))
-    assert "/wanted" in str(await plugins(file))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import tomllib
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.integration.diagnose.doctor import doctor
 from tests.integration.security.protected import start
 from tests.lab import Login
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
     from tests.lab import Lab
 
 ALICE = ("alice", "correct horse")
+
+pytestmark = pytest.mark.both_containerds
 
 
 async def test_only_registries_with_private_images_and_no_rule_are_reported(lab: Lab) -> None:
@@ -36,7 +40,7 @@ async def test_only_registries_with_private_images_and_no_rule_are_reported(lab:
     images = [await each.publish("team/app:v1", [1000]) for each in registries.values()]
     registries["hiding.test"].hide("team/app")
     for image in images:
-        await node.pull(image.name, auth=ALICE)
+        await node.pull(image.pinned if image.name.startswith("password.") else image.name, auth=ALICE)
     await until(lambda: "password.test/team/app is private" in agent.process.log())
 
     code, findings = await doctor(node)
