@@ -165,7 +165,9 @@ def _older_table(document: Table, version: Version) -> str | None:
     """The older table that a containerd 2 understands in this file."""
     file_version = int(document.get("version") or 1)
     if file_version < 2:
-        return OLDEST if version >= (2, 3) else None
+        if version < (2, 3):
+            return None
+        return OLDER if OLDER in (document.get("plugins") or {}) else OLDEST  # its migration accepts both names
     return OLDER if file_version < (4 if version >= (2, 3) else 3) else None
 
 

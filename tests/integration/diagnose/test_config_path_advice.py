@@ -99,6 +99,7 @@ async def test_containerd_starts_and_reads_hosts_files_after_each_advice(lab: La
         follow(advice)
 
         after = str(await plugins(file))
+        assert str(node.certs_d) in after, name
         for kept in ("alice", "'max_concurrent_downloads': 5"):
             assert (kept in after) == (kept in before), name
         await node.containerd.stop()

@@ -132,7 +132,8 @@ async def test_wrong_hosts_files_ports_and_agents_are_found(cluster: tuple[list[
     await agents[0].start()
     code, findings = await doctor(one)
     assert (code, levels(findings, "cluster")) == (2, {"problem"})
-    assert "sha256sum" in findings["cluster"][0]["remedy"]
+    [alone] = findings["cluster"]  # with the agent's own diagnosis, once it has one
+    assert "secret" in alone["what"] + alone["remedy"]
     _, findings = await doctor(two)
     assert levels(findings, "secret") == {"warning"}
 
