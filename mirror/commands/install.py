@@ -167,7 +167,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
         changed |= steps.show(proxy.write_proxy(record, variables, settings.seeds))
     steps.show(record.link(LINK, program) if LINK.parent != program.parent else None)
     if machine.containerd and not machine.docker_only:
-        _configure_containerd(settings, steps, restart=options.restart_containerd)
+        _configure_containerd(settings, steps, restart=options.restart_containerd, systemd=systemd)
     if machine.docker is not None:
         _configure_docker(machine, settings, steps, record, reload=options.reload_docker and systemd)
     elif machine.docker_installed:
@@ -347,13 +347,15 @@ def _read_secret(file: str) -> bytes:
         ) from error
 
 
-def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool) -> None:
+def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool, systemd: bool) -> None:
     from mirror.commands.configure import lead_containerd
 
     mirror = url_of(settings.client_address, settings.client_port)
     changes, must_restart = lead_containerd(mirror, settings.containerd_socket, _own_registries(settings))
     steps.show(*changes)
-    if must_restart and restart:
+    if must_restart and not systemd:
+        print("systemd does not run on this machine, so restart containerd yourself. Its containers keep running.")
+    elif must_restart and restart:
         steps.systemctl("restart", "containerd")
     elif must_restart and steps.dry_run:
         print("containerd would then need a restart, which --restart-containerd does")

@@ -26,6 +26,7 @@ from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Kind
 from mirror.pull.policy import Deleted
 from mirror.upstream.challenge import Challenge, is_basic
+from mirror.upstream.error_responses import TokenServerError, causes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,6 +44,8 @@ CHECK_S_MAX: Final = 5.0
 REPOSITORIES_MAX: Final = 1024
 """The most repositories that an agent checks between two starts."""
 CHECKS_AT_ONCE_MAX: Final = 4
+
+_DENIED: Final = frozenset({401, 403})
 
 log = logging.getLogger("mirror.authorization")
 
@@ -104,7 +107,8 @@ class PrivateImages:
         return not policy.is_protected(registry) and not policy.of(registry).authorize_is_set
 
     def _needs_check(self, registry: str) -> bool:
-        return registry not in self._found and self._is_open(registry)
+        """A registry behind a cache is not checked: the agent must not bypass the cache, and may be unable to."""
+        return registry not in self._found and self._is_open(registry) and not self._upstream.has_mirrors(registry)
 
     async def _check(self, request: Request, delay_s: float, hurry: asyncio.Event) -> None:
         repository, registry = request.repository, request.repository.registry
@@ -120,7 +124,7 @@ class PrivateImages:
             self._found[registry] = repository
             log.warning(
                 "%s is private, but any pod or process on any node can pull it through the mirror. To protect the "
-                'images of this registry, add to the settings of all nodes: registries."%s".authorize = "upstream"',
+                'images of this registry, set authorize = "upstream" in the table [registries."%s"] on all nodes',
                 repository,
                 registry,
             )
@@ -142,7 +146,11 @@ class PrivateImages:
         except RefusedError as refusal:
             # Some registries hide private repositories behind a 404. With `keep`, it can also mean a deleted image.
             is_hidden = refusal.status == 404 and self._policy().of(registry).deleted is not Deleted.KEEP
-            return is_hidden or refusal.status in {401, 403}
+            return is_hidden or refusal.status in _DENIED
+        except TokenServerError as error:
+            if not any(isinstance(each, RefusedError) and each.status in _DENIED for each in causes(error)):
+                raise
+            return True
         return False
 
 

@@ -502,8 +502,9 @@ def check_private(facts: NodeFacts) -> Iterator[Finding]:
             Level.WARNING,
             f"Private images of {registry}, such as {repository}, are shared without protection.",
             "Any pod can run them without a pull secret, and its kubelet can then record them as open to all pods.",
-            "Add this to the settings of all nodes (in the chart: the value `config`). To accept the risk, write "
-            f'"open" instead.\n\n[registries."{registry}"]\nauthorize = "upstream"',
+            "Set this in the settings of all nodes (in the chart: the value `config`). If the file already has this "
+            'table, add only the second line to it. To accept the risk, write "open" instead.'
+            f'\n\n[registries."{registry}"]\nauthorize = "upstream"',
         )
     if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
         yield Finding(

@@ -47,6 +47,6 @@ async def test_only_registries_with_private_images_and_no_rule_are_reported(lab:
     rules = [each["remedy"].partition("\n\n")[2] for each in findings["private"] if each["level"] == "warning"]
     reported = {name: {"authorize": "upstream"} for name in ("password.test", "token.test", "hiding.test")}
     assert (code, tomllib.loads("\n".join(rules))) == (1, {"registries": reported})
-    assert {name for name in logins if f'registries."{name}".authorize = "upstream"' in agent.process.log()} == {
+    assert {name for name in logins if f'"upstream" in the table [registries."{name}"]' in agent.process.log()} == {
         *reported
     }
