@@ -1,4 +1,4 @@
-"""`skvaller install` and `skvaller uninstall`: an agent as a service of this machine, without Kubernetes."""
+"""`skvaller install` and `skvaller uninstall`: set up or remove an agent as a service, without Kubernetes."""
 
 from __future__ import annotations
 
@@ -31,19 +31,26 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.atomic_files import Change
 
 RECORD: Final = STATE_DIRECTORY / "installed.json"
+"""The file that records what `skvaller install` created, so that `skvaller uninstall` can remove it."""
 AGENTS_OWN: Final = tuple(STATE_DIRECTORY / f"epoch{end}" for end in ("", ".keys", ".met", ".registries"))
+"""The state files that the agent itself writes. `RECORD` does not list them, but uninstalling removes them too."""
 UNITS: Final = Path("/etc/systemd/system")
 LINK: Final = Path("/usr/local/bin/skvaller")
 """A link to the program, so that `skvaller` is on the PATH."""
 ANSWER_S_MAX: Final = 30.0
+"""The maximum time to wait for the agent to respond after it was started."""
 READY_S_MAX: Final = 10.0
+"""The maximum time to wait for Docker to reload, or for the agent to connect to its store and its seeds."""
 SHOWN: Final = ("address", "seeds", "name", "zone", "push")
-"""The settings that `--help` lists. The others are accepted too."""
+"""The settings that `--help` lists. The command accepts flags for other settings too."""
 RELOAD_HELP: Final = "reload Docker if its daemon.json changed; containers keep running"
 
 
 class InstallError(Exception):
-    """The installation cannot continue. The message says why and what to do. Running the command again resumes it."""
+    """The installation cannot continue. The message says why and what to do.
+
+    Running the command again continues the installation.
+    """
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -132,7 +139,7 @@ def _install(options: argparse.Namespace) -> int:
         with rehearsal(on=steps.dry_run):
             return _install_all(options, steps)
     except BrokenPipeError:
-        raise  # `mirror.cli` ends quietly
+        raise  # `mirror.cli` handles this without a message
     except (InstallError, FileTextError, SettingsError, OSError) as error:
         complain(error)
         return 1
@@ -207,7 +214,7 @@ def _plan(settings: Settings) -> str:
 
 
 def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
-    """The flags with which `skvaller configure` runs at each start of the agent."""
+    """Return the flags for the `skvaller configure` that the service runs at each start of the agent."""
     flags = [word for name, url in _named_registries(settings).items() for word in ("--registry", f"{name}={url}")]
     if machine.docker is not None:
         flags += ["--runtime", "docker", *([] if machine.docker_only else ["--runtime", "containerd"])]
@@ -216,7 +223,10 @@ def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
 
 
 def _named_registries(settings: Settings) -> dict[str, str]:
-    """The registries of pushed images that the settings name. The agent is their only host."""
+    """Map each registry of pushed images that the settings name explicitly to the agent's URL.
+
+    Patterns in `push_registries` are left out. Only the agent can serve these registries.
+    """
     from mirror.config.runtimes.docker import is_registry
     from mirror.push.names import REGISTRY
 
@@ -225,7 +235,10 @@ def _named_registries(settings: Settings) -> dict[str, str]:
 
 
 def _registries_file(settings: Settings) -> Path | None:
-    """The file in which the agent lists the other registries of pushed images, if the settings have a pattern."""
+    """Return the file in which the agent lists the registries that match a pattern in `push_registries`.
+
+    Returns None if there is no such pattern, or if the agent has no `epoch_file`, next to which the list is stored.
+    """
     from mirror.push.registries_file import registries_file
 
     has_pattern = settings.push and not set(settings.push_registries).issubset(_named_registries(settings))
@@ -233,7 +246,7 @@ def _registries_file(settings: Settings) -> Path | None:
 
 
 def _own_registries(settings: Settings) -> dict[str, str]:
-    """All registries for which the runtime must not fall back, with the agent's URL."""
+    """Map every registry of pushed images to the agent's URL. The runtime must not fall back for these registries."""
     from mirror.push.registries_file import read_registries
 
     listed = read_registries(file) if (file := _registries_file(settings)) else []
@@ -241,7 +254,7 @@ def _own_registries(settings: Settings) -> dict[str, str]:
 
 
 def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) -> None:
-    """Check before any change that the service can be installed and run. Raises `InstallError`."""
+    """Check that the service can be installed and run, before anything is changed. Raises `InstallError`."""
     from mirror.config.installation import host as place
     from mirror.config.installation.record import Record
     from mirror.config.runtimes.atomic_files import rehearsal
@@ -273,7 +286,7 @@ def _check_root(options: argparse.Namespace) -> None:
 
 
 def _settings_text(options: argparse.Namespace, machine: Machine, record: Record) -> tuple[str, dict[str, Any]]:
-    """The new text of the settings file, and the values in it that were detected.
+    """Return the new text of the settings file, and the settings in it that were detected from this machine.
 
     Raises `SettingsError`, `FileTextError` or `InstallError`.
     """
@@ -283,10 +296,11 @@ def _settings_text(options: argparse.Namespace, machine: Machine, record: Record
 
     defaults = {each.name: None if each.default is MISSING else each.default for each in fields(Settings)}
     flags = {name: getattr(options, name) for name in defaults if name in options and name != "secret_file"}
-    load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # refuses wrong values
+    load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # called only to reject invalid values
     text = read(SETTINGS_FILE) or HEAD
     written = settings_in(text)
-    # An operator may have written the file before the first install, with only rules in it.
+    # Add the default paths on a first install. The file may already exist then, because an operator may have written
+    # registry rules into it.
     if "secret_file" not in written and (not written or not RECORD.exists() or options.secret_file):
         files = {"secret_file": SECRET_FILE, "epoch_file": STATE_DIRECTORY / "epoch", "spool_dir": STATE_DIRECTORY}
         text = with_settings(text, {"address": AUTO} | {name: str(path) for name, path in files.items()} | written)
@@ -301,7 +315,10 @@ def _read_settings(text: str) -> Settings:
 
 
 def _write_secret(options: argparse.Namespace, settings: Settings, steps: Steps, record: Record) -> None:
-    """Write the cluster secret from --secret-file or, on the first machine, a new one. An existing one is kept."""
+    """Write the cluster secret from --secret-file, or generate one on the first machine.
+
+    An existing secret file keeps its content.
+    """
     import base64
     import secrets
 
@@ -386,6 +403,7 @@ def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record
 
 
 def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
+    """Remove the mirror that `skvaller install` added to Docker's daemon.json, and reload Docker if `reload` is set."""
     from mirror.config.installation.daemon_json import added_mirror, remove_mirror
     from mirror.config.runtimes.docker_config import dockerd_arguments
 
@@ -421,7 +439,11 @@ def _reload_docker(steps: Steps, is_loaded: Callable[[Sequence[str]], bool], *, 
 def _start(
     program: Path, settings: Settings, units: Mapping[str, str], steps: Steps, record: Record, *, changed: bool
 ) -> None:
-    """Write the units and start the agent. Restart it if the program or any of its files has changed."""
+    """Write the systemd units and start the agent.
+
+    A running agent is restarted if a unit has changed, if the program is newer than the process, or if `changed` says
+    that the settings or the proxy configuration have changed.
+    """
     from mirror.config.installation.host import started_at
     from mirror.config.installation.units import HOSTS, SERVICE
 
@@ -439,8 +461,9 @@ def _start(
 
 
 def _ask(url: str, within_s: float, ready: Callable[[dict[str, Any]], bool] = bool) -> dict[str, Any] | None:
-    """Poll the agent's description until it is `ready` or time is up. Returns the last one, or None without a
-    response.
+    """Poll the agent's description of itself until `ready` accepts it or `within_s` has passed.
+
+    Returns the description from the last attempt, or None if that attempt got no response.
     """
     from mirror.admin.api.client import AgentError, ask_agent
 
@@ -457,7 +480,7 @@ def _ask(url: str, within_s: float, ready: Callable[[dict[str, Any]], bool] = bo
 def _run_doctor(settings: Settings, steps: Steps) -> None:
     from mirror.commands.doctor import examine
 
-    # Let the agent connect to its store and its seeds first, or the doctor would report both.
+    # Let the agent connect to its store and its seeds first. Otherwise the doctor would report both as problems.
     _ask(client_url(), READY_S_MAX, lambda agent: agent["store_answers"] and (agent["members"] or not settings.seeds))
     print("\nskvaller doctor:")
     steps.failed |= examine(client_url()) > 1
@@ -519,7 +542,7 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
 
 
 def _installed_settings() -> Settings:
-    """The installed settings, or the defaults if they cannot be read."""
+    """Return the installed settings, or the defaults if the settings file cannot be read."""
     try:
         return load({}, {}, SETTINGS_FILE)
     except SettingsError:

@@ -1,6 +1,6 @@
 """The doctor's checks of the agent and the runtime, and the order in which all checks are reported.
 
-Each check turns facts into findings. Those of the cluster are in `mirror.admin.doctor.cluster_checks`.
+Each check turns facts into findings. The checks of the cluster are in `mirror.admin.doctor.cluster_checks`.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def check_cpu(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
     """Report configured images that cannot be prefetched."""
-    if missing := agent.get("not_prefetched"):  # agents of earlier releases know of none
+    if missing := agent.get("not_prefetched"):  # agents of earlier releases do not report it
         first = missing[0]
         more = f", and {len(missing) - 1} more" if len(missing) > 1 else ""
         yield Finding(
@@ -398,7 +398,7 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
 
 
 def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
-    """Check that podman's drop-in takes effect, and still matches the operator's files."""
+    """Check that the drop-in file for podman takes effect, and is up to date with podman's other configuration."""
     review = facts.podman_review
     if review is None:
         return
@@ -546,12 +546,15 @@ DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
     check_podman_files,
     check_private,
 )
-"""Docker does not pull through containerd's CRI plugin, so that plugin's configuration does not matter."""
+"""The checks for a machine whose runtime is Docker.
+
+They omit the configuration of containerd's CRI plugin, because Docker does not pull through that plugin.
+"""
 STORAGE_CHECKS: Final[tuple[Check, ...]] = (check_disks, check_push_here, check_push_capacity, check_copies)
 
 
 def _config_path_remedy(facts: NodeFacts) -> str:
-    """The advice for this node's files, or a general one if they could not be read."""
+    """Return advice on setting `config_path`: specific to this node's files if they could be read, else general."""
     assert facts.config is not None
     table = facts.config.table or (IMAGES if facts.runtime.version >= (2, 0) else OLDER)
     instead = " instead of `mirrors`" if facts.config.has_mirrors else ""
