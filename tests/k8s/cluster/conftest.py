@@ -55,9 +55,9 @@ def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return layout
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def cgroups() -> Iterator[Cgroups]:
-    """The kubelets' cgroups. Request this before `lab`, so that they are removed after its processes have ended."""
+    """The kubelets' cgroups. As an autouse fixture it outlives `lab`, whose processes must end first."""
     cgroups = Cgroups()
     yield cgroups
     cgroups.remove()
