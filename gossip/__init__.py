@@ -27,13 +27,13 @@ reordered: two replicas with the same version of a set have the same keys.
    Each heartbeat carries a hash of the sender's keys, and a copy that contradicts it is dropped and pulled again.
 5. *Failure detection.* A neighbour that sends nothing for 3.5 s, or whose connection breaks, is ranked last and probed,
    directly and through three other members. Without an ack it is suspected. It has 16 s to refute, or as little as 5 s
-   if other members confirm the suspicion, and is then DOWN and hidden. A crashed member is hidden within 10 s and one
-   that lost power within 13 s, but not one that stalls for less than 8 s. A member that has to refute again and again,
-   for example behind a firewall, stays ranked last.
+   if other members confirm the suspicion, and is then DOWN and hidden. A crashed member is hidden within 10 s, and
+   one that lost power within 13 s. A member that stalls for less than 8 s is not hidden. A member that has to refute
+   again and again, for example behind a firewall, stays ranked last.
 6. *Recovery.* A member that was wrongly declared DOWN refutes without resending its keys. A member that restarts sends
-   a hash of the keys with which it left, and the changes since. One that was restored from a memory snapshot notices
-   that others have a newer version of its set, and begins a new epoch. The sides of a partition keep pinging each other
-   and the seeds. When they merge, a grace period keeps either side's DOWN records from hiding healthy members.
+   a hash of the keys with which it left, and the changes since. A member that was restored from a memory snapshot
+   notices that others have a newer version of its set, and begins a new epoch. The sides of a partition keep pinging
+   each other and the seeds. When they merge, a grace period keeps their DOWN records from hiding healthy members.
 7. *Leaving.* A member that leaves publishes a LEFT record and is hidden at once. DOWN and LEFT records are dropped
    after two days. A node that was isolated or asleep for a day forgets all members and joins again, so that it cannot
    bring back a member that the others have forgotten.
@@ -56,7 +56,11 @@ without downtime (`gossip.secret`).
 **Terms.** A *replica* is one node's copy of the shared state, and a *cell* is its copy of one owner's set. A *holder*
 is a member that has a key. A *head* is a set's version without its keys. A *record* (`Member`) describes a member, and
 a *claim* is a gossiped record with the member that suspects it, if any. A member's *visibility* in queries is normal,
-ranked last or hidden. These public names differ from the papers:
+ranked last or hidden. An *element* is a key in one owner's set, and its *dot* identifies the operation that added it.
+The *base* of an epoch is the list of keys that the epoch starts with. The *audit hash* is a hash of a set's keys, with
+which replicas check their copies. To *pull* is to request missing changes from one member.
+
+These public names differ from the papers:
 
 | in the papers                | here                                                    |
 |------------------------------|---------------------------------------------------------|

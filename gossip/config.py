@@ -17,9 +17,13 @@ if TYPE_CHECKING:
     from gossip.secret import CurveKeys
 
 SEEDS_MAX: Final = 64
+"""The maximum number of entries in `Config.seeds`."""
 NAME_CHARACTERS_MAX: Final = 253
+"""The maximum length of a node name, cluster name, address or zone. It is the limit of a DNS name."""
 ATTRIBUTES_MAX: Final = 16
+"""The maximum number of entries in `Config.attributes`."""
 ATTRIBUTE_CHARACTERS_MAX: Final = 256
+"""The maximum length of an attribute's key, and of its value."""
 
 
 OTHER_ADDRESS: Final = "other_address"
@@ -28,10 +32,10 @@ OTHER_ADDRESS: Final = "other_address"
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One node's settings. An invalid one raises `ConfigError` with its name, its value and what is allowed.
+    """One node's settings. An invalid setting raises `ConfigError` with its name, its value and what is allowed.
 
-    Fields that end in `_s` are seconds. Use the same values on all nodes, because the nodes with the most extreme
-    values determine how the cluster behaves.
+    Fields that end in `_s` are seconds. Use the same times on all nodes, because the nodes with the most extreme values
+    determine how the cluster behaves.
     """
 
     name: str
@@ -47,8 +51,9 @@ class Config:
     """The IP address or host name at which other members reach this node."""
 
     publish_port: int = 29992
+    """The TCP port on which this node publishes updates to its subscribers. The node binds and advertises it."""
     router_port: int = 29993
-    """The TCP ports for published updates and for requests. The node advertises the same ports that it binds."""
+    """The TCP port on which this node receives requests from other members. The node binds and advertises it."""
 
     zone: str = ""
     """The node's location. `Node.holders` lists members of the same zone first. The value has no other meaning."""
@@ -94,16 +99,19 @@ class Config:
     """
 
     suspicion_min_s: float = 5.0
+    """The shortest suspicion timeout, which is the time that a suspected member has to refute. It applies once enough
+    members have confirmed the suspicion. A member can stall for `silence_s` + 2 * `probe_timeout_s` + `suspicion_min_s`
+    without being declared DOWN, and detecting a power loss takes the same time. Raise this value if nodes stall for
+    long.
+    """
     suspicion_max_s: float = 16.0
-    """The bounds of the suspicion timeout, within which a suspected member must refute. It is the maximum if one member
-    suspects, and falls to the minimum as others confirm. A member can stall for `silence_s` + 2 * `probe_timeout_s` +
-    `suspicion_min_s` without being declared DOWN, and a power loss takes as long to detect. Raise the minimum if nodes
-    stall for long.
+    """The longest suspicion timeout. It applies while only one member suspects. Each confirmation by another member
+    lowers the timeout towards `suspicion_min_s`.
     """
 
     coalesce_s: float = 0.1
-    """Changes within this time after a publication are batched. Raising it saves messages in a burst and delays those
-    changes by as much. A change after an idle period is published at once.
+    """The time after a publication during which further changes are collected into one batch. Raising it saves messages
+    in a burst, and delays the batched changes by as much. A change after an idle period is published at once.
     """
 
     sync_s: float = 2.0
@@ -112,10 +120,10 @@ class Config:
     """
 
     forget_s: float = 172_800.0
-    """How long the record of a failed or departed member is kept. Its keys are kept for ten minutes. The value must be
-    at least ten times `suspicion_max_s`, and more than twice the longest partition or pause: a node that is isolated
-    for half of it forgets all other members. Each record takes about 1.6 KB, and counts towards the limit of 10,000
-    members.
+    """How long the record of a failed or departed member is kept. The member's keys are kept for at most ten minutes.
+    The value must be at least ten times `suspicion_max_s`. It should be more than twice the longest partition or pause,
+    because a node that is isolated for half of `forget_s` forgets all other members. Each record takes about 1.6 KB,
+    and counts towards the limit of 10,000 members.
     """
 
     def __post_init__(self) -> None:
@@ -143,11 +151,11 @@ class Config:
         return self.secret.curve_keys() if isinstance(self.secret, ClusterSecret) else []
 
     def _check_secret(self) -> None:
-        given: object = self.secret
-        if isinstance(given, bytes):  # wrapped, so that `repr` does not show it
-            object.__setattr__(self, "secret", ClusterSecret(given))
-        elif not isinstance(given, ClusterSecret | None):
-            raise ConfigError("secret", f"of type {type(given).__name__}", "bytes, a ClusterSecret or None")
+        secret: object = self.secret
+        if isinstance(secret, bytes):  # wrapped, so that `repr` does not show it
+            object.__setattr__(self, "secret", ClusterSecret(secret))
+        elif not isinstance(secret, ClusterSecret | None):
+            raise ConfigError("secret", f"of type {type(secret).__name__}", "bytes, a ClusterSecret or None")
 
     def _check_text(self, name: str, value: str) -> None:
         if not 1 <= len(value) <= NAME_CHARACTERS_MAX or not value.isprintable():
@@ -163,12 +171,14 @@ class Config:
             raise ConfigError("bind_address", repr(self.bind_address), allowed)
 
     def _check_attributes(self) -> None:
-        most = ATTRIBUTE_CHARACTERS_MAX
+        characters_max = ATTRIBUTE_CHARACTERS_MAX
         if len(self.attributes) > ATTRIBUTES_MAX:
             raise ConfigError("attributes", f"{len(self.attributes)} entries", f"at most {ATTRIBUTES_MAX}")
         for key, value in self.attributes.items():
-            if not all(len(text) <= most and text.isprintable() for text in (key, value)):
-                raise ConfigError("attributes", f"{key!r}: {value!r}", f"printable, at most {most} characters each")
+            if not all(len(text) <= characters_max and text.isprintable() for text in (key, value)):
+                raise ConfigError(
+                    "attributes", f"{key!r}: {value!r}", f"printable, at most {characters_max} characters each"
+                )
 
     def _check_times(self) -> None:
         for name in ("heartbeat_s", "probe_timeout_s", "suspicion_min_s", "coalesce_s", "sync_s"):

@@ -31,11 +31,15 @@ class Counters:
     gaps: int = 0
     """Published messages and deltas that revealed the loss of an earlier one."""
     pulls: int = 0
+    """Requests that this node sent for missing changes of sets."""
     syncs: int = 0
     """Anti-entropy rounds that found a difference."""
     rebases: int = 0
+    """Times that this node moved its copy of a set to the owner's new epoch without receiving the keys again."""
     audit_mismatches: int = 0
-    """Replicated sets that contradicted their owner and were pulled again. Any value above zero indicates a bug."""
+    """Times that a copy of a set contradicted its owner's hash or a delta, and was dropped and pulled again. This
+    indicates a bug, or an owner that was restored from a memory snapshot.
+    """
     conflicts: int = 0
     """Times that another node with this node's name was found, or was very likely running."""
     suspicions: int = 0
@@ -54,9 +58,12 @@ class Counters:
 class Gauges:
     """The current state of a node.
 
-    The `members_` fields count the other members by visibility. `keys` counts distinct keys, `pairs` counts (key,
-    holder) pairs, and `index_bytes` estimates their memory. `owners_behind` counts the members whose set is known to
-    have a newer version than this node has, and `lag_seconds` is the age of the oldest such gap.
+    - `members_normal`, `members_last`, `members_hidden`: the number of other members with each visibility.
+    - `keys`: the number of distinct keys in the index.
+    - `pairs`: the number of (key, holder) pairs in the index.
+    - `index_bytes`: an estimate of the memory that the keys and pairs take.
+    - `owners_behind`: the number of members whose set is known to have a newer version than this node's copy.
+    - `lag_seconds`: how long the oldest of those copies has been known to be outdated.
     """
 
     members_normal: int

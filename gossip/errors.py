@@ -55,8 +55,9 @@ class JoinCause(Enum):
     OTHER_SECRET = "other_secret"  # noqa: S105 - not a secret
     """The two nodes have no secret in common, or only one of them has a secret."""
     OTHER_CLUSTER = "other_cluster"
-    """The seed accepts the secret, but ignores this node. Rarer reasons than another cluster name are that it has this
-    node's name, speaks an incompatible protocol version, or hangs."""
+    """The seed accepts the secret, but ignores this node. Usually the seed has another cluster name. More rarely it has
+    the same node name as this node, speaks an incompatible protocol version, or hangs.
+    """
     LOOPBACK = "loopback"
     """This node advertises a loopback address, at which members on other machines cannot reach it."""
 

@@ -45,14 +45,16 @@ if TYPE_CHECKING:
 SEED_ADDRESSES_MAX: Final = 16
 """The most seed addresses contacted in one attempt. If the seeds resolve to more, a random sample is used."""
 SEEK_S: Final = 0.2
+"""The first delay after which a node that knows no other member contacts its seeds again. It doubles each time."""
 SEEK_S_MAX: Final = 10.0
-"""A node without members retries its seeds after `SEEK_S`, and doubles the delay up to `SEEK_S_MAX`."""
+"""The longest delay between two attempts to join."""
 REJOIN_S: Final = 10.0
 """How often a node that has members still contacts one seed. This reconnects the sides of a healed partition."""
 KEYS_A_STEP: Final = 10_000
 """The number of keys scanned between two yields to the event loop. It takes less than a millisecond."""
 EARLY_S: Final = 0.0015
-"""Added to each timer, because uvloop's timers can fire a millisecond early, when nothing is due yet."""
+"""A margin that is added to each timer, because uvloop's timers can fire a millisecond early, when nothing is due yet.
+"""
 HOLDERS_MAX: Final = 64
 """The default limit of `Node.holders`. It keeps the cost of a lookup independent of the number of holders."""
 DIAGNOSIS_S: Final = 3.0
@@ -64,19 +66,20 @@ log = logging.getLogger("gossip")
 class Node:
     """One member of the cluster. Use it as an async context manager, and only from the event loop's thread.
 
-    Keys added before the node is entered form the base of its epoch. A node that restarts with the same keys need not
-    send them again, and a node with an epoch file sends only what changed since it left. Changes made while the node is
-    being entered are applied when that has finished.
+    Add the initial keys before entering the `async with` block. A node that restarts with the same initial keys need
+    not send them again, and a node with an epoch file sends only what changed since it left. Keys that are added or
+    removed while `__aenter__` runs take effect when it finishes.
 
-    A running node can fail, for example with `DuplicateNameError`. The error is raised by `run` and by every wait. If
-    no task is in `run`, it is also logged, and raised by the methods that read or change members and keys. If none of
-    these has raised it, leaving the `async with` block does.
+    A running node can fail, for example with `DuplicateNameError`. The error is raised by `run` and by the methods that
+    wait. If no task is waiting in `run`, the error is also logged, and raised by `add`, `add_all`, `remove`, `members`,
+    `member`, `holders` and `ask`. If no method has raised it, leaving the `async with` block raises it.
 
     - `group_of` maps a key to the group under which `keys_in_group` lists it, or to None.
     - `more_seeds` is called at each attempt to join, and returns seeds in addition to those of `config`.
-    - `refused` receives a message for each node that is refused, with the reason. The address is not always known.
-    - `epoch_file_failed` receives errors of the epoch file, and the node continues without the file. If it is None,
-      these errors are raised.
+    - `refused` is called with a message that says which node was refused, and why. It is not called for a refused
+      connection whose address is unknown.
+    - `epoch_file_failed` is called with each error of the epoch file, and the node continues without the file. If it is
+      None, these errors are raised.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class Node:
         self._report_refused = refused
         self._epoch_file_failed = epoch_file_failed
         self.counters = Counters()
-        self._ahead_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._clock_offset_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         self._rng = random.Random(secrets.randbits(128))  # noqa: S311 - for spreading load, not for secrets
         counter = self._load_counter()
         self._replica = Replica(
@@ -117,9 +120,9 @@ class Node:
         self._failure_trace: TracebackType | None = None
         self._failure_raised = False
         self._supervisors = 0
-        """The number of tasks in `run`, plus those that it has raised the failure to."""
+        """The number of tasks that wait in `run`, or that `run` has already raised the failure in."""
         self._held_back: list[tuple[Change, bytes]] | None = None
-        """Changes of this node's own keys that wait while `__aenter__` sorts the keys."""
+        """The additions and removals of keys that are postponed while `__aenter__` sorts the initial keys."""
         self._questions = PendingQuestions(self.counters, self._rng)
 
     async def __aenter__(self) -> Self:
@@ -187,8 +190,8 @@ class Node:
     async def wait_joined(self, timeout_s: float = 10.0) -> None:
         """Wait until this node knows another member. The members' keys may arrive a moment later.
 
-        Raises `JoinError` after `timeout_s`, with the problem of each seed. Up to half of that time is used to test the
-        seeds. It is also raised if this node advertises a loopback address to a member on another machine.
+        Raises `JoinError` after `timeout_s`, with the problem of each seed. Up to half of `timeout_s` is used to test
+        the seeds. `JoinError` is also raised if this node advertises a loopback address to a member on another machine.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
         diagnosis_s = min(DIAGNOSIS_S, timeout_s / 2)
@@ -206,7 +209,8 @@ class Node:
     ) -> list[SeedProblem]:
         """Test `seeds`, by default this node's own, and return the problem of each address that does not work.
 
-        A seed that works lets this node join. A node that is not running tests nothing.
+        The test sends a real `Join`, so this node joins through any seed that works. If the node is not running, the
+        result is an empty list.
         """
         if self._transport is None:
             return []
@@ -217,7 +221,8 @@ class Node:
     def events(self, limit: int = EVENTS_MAX) -> Subscription:
         """Return an async iterator over the changes of `members`, starting with `Joined` for each current member.
 
-        If more than `limit` events wait for the consumer, it gets `Missed` and then the net effect of the others.
+        If the consumer falls more than `limit` events behind, further changes are not queued. The consumer then gets
+        `Missed`, followed by events for the net effect of those changes.
         """
         if limit < 1:
             raise ValueError(f"limit is {limit}, but must be at least 1")
@@ -240,8 +245,9 @@ class Node:
     def add(self, key: bytes) -> bool:
         """Advertise that this node holds `key`. Adding a key again changes nothing.
 
-        Return False if the key is refused, which `Counters.refused_keys` also counts. A key has 1 to 1,024 bytes, and a
-        node holds at most 65,536 keys and 16 MiB. While the node is being entered, the result reflects only the length.
+        Return False if the key exceeds a limit, and count it in `Counters.refused_keys`. A key has 1 to 1,024 bytes,
+        and a node holds at most 65,536 keys and 16 MiB. While `__aenter__` runs, the result reflects only the key's
+        length.
         """
         self._change(self._replica.add, key)
         return self._was_accepted(key)
@@ -281,7 +287,7 @@ class Node:
         return self._replica.me
 
     def members(self) -> list[Member]:
-        """Return the other visible members by name, with those that are ranked last at the end."""
+        """Return the other visible members, sorted by name, with those that are ranked last at the end."""
         self._raise_unsupervised_failure()
         return self._replica.lookup.members()
 
@@ -318,7 +324,10 @@ class Node:
         return self._replica.set.index.group_changes
 
     def groups_grown_since(self, changes: int) -> list[bytes]:
-        """Return the groups that got a new key since `group_changes` had this value, in time linear in the result."""
+        """Return the groups that gained a key since `group_changes` had the value `changes`.
+
+        The call takes time in proportion to the number of groups returned.
+        """
         return self._replica.set.index.groups_grown_since(changes)
 
     async def keys_beginning_with(self, prefix: bytes) -> list[bytes]:
@@ -337,7 +346,10 @@ class Node:
         return self._replica.set.index.groups()
 
     def roster(self) -> list[tuple[Member, Visibility, int]]:
-        """Return the record, visibility and key count of every member by name, including this node and hidden ones."""
+        """Return each member's record, visibility and number of keys, sorted by name.
+
+        The list includes this node and hidden members.
+        """
         membership, cells = self._replica.membership, self._replica.set.cells
         known = [(other.member, other.visibility) for other in membership.others.values()]
         known.append((membership.me, Visibility.NORMAL))
@@ -348,14 +360,14 @@ class Node:
 
     def gauges(self) -> Gauges:
         """Return the current sizes of the member list and the index, and the replication lag."""
-        by = dict.fromkeys(Visibility, 0)
+        counts = dict.fromkeys(Visibility, 0)
         for other in self._replica.membership.others.values():
-            by[other.visibility] += 1
+            counts[other.visibility] += 1
         index = self._replica.set.index
         return Gauges(
-            by[Visibility.NORMAL],
-            by[Visibility.LAST],
-            by[Visibility.HIDDEN],
+            counts[Visibility.NORMAL],
+            counts[Visibility.LAST],
+            counts[Visibility.HIDDEN],
             len(index),
             index.pairs,
             index.bytes_about,
@@ -377,20 +389,22 @@ class Node:
         other = self._replica.membership.others.get(name)
         if other is None or self._transport is None:
             raise UnansweredError(f"{name} is not a member")
-        with self._questions.asking(name, payload) as (question, answered):
+        with self._questions.asking(name, payload) as (question, response):
             self._perform([Send(self._replica.sender(), other.member, question)])
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await answered
+                    return await response
             except TimeoutError:
                 raise UnansweredError(f"{name} did not answer within {timeout_s:g} s") from None
 
     async def knock(
         self, address: str, port: int, *, publishes: bool, server_key: bytes = b"", timeout_s: float
     ) -> Knock:
-        """Test whether the node at an address accepts a connection, on its publish port or on its router port.
+        """Test whether the node at an address accepts a connection.
 
-        The handshake uses the cluster's keys, so a member does not count it as a refused connection.
+        `publishes` is true if `port` is a publish port, and false if it is a router port. `server_key` is the other
+        node's public key, by default that of this node's current secret. The handshake uses the cluster's keys, so a
+        member does not count it as a refused connection.
         """
         if self._transport is None:
             return Knock.UNANSWERED
@@ -419,9 +433,9 @@ class Node:
 
     def _now(self) -> float:
         # CLOCK_BOOTTIME, unlike the loop's clock, advances while the machine sleeps. A node that slept for days has to
-        # notice that, or it would spread records of members that all others have forgotten. The clock never jumps. Its
-        # offset aligns it with the wall clock at the start, so that the heartbeats of all nodes coincide.
-        return time.clock_gettime(time.CLOCK_BOOTTIME) + self._ahead_s
+        # notice that, or it would spread records of members that all others have forgotten. CLOCK_BOOTTIME never jumps.
+        # The offset aligns it with the wall clock at the start, so that the heartbeats of all nodes coincide.
+        return time.clock_gettime(time.CLOCK_BOOTTIME) + self._clock_offset_s
 
     def _perform(  # noqa: C901 - a table
         self, outputs: Sequence[Output], reply: transport.Reply | None = None
@@ -508,11 +522,12 @@ class Node:
         else:
             self._drive(partial(self._replica.receive, sender, message), reply)
 
-    def _handle_question(self, asker: str, message: Question | Answer, _now: float) -> list[Reply]:
-        return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(asker, message)]
+    def _handle_question(self, requester: str, message: Question | Answer, _now: float) -> list[Reply]:
+        return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(requester, message)]
 
     def _connected(self, name: str) -> None:
-        # The subscription travels to the publisher while the replica dials for anti-entropy, so no update is missed.
+        # The replica now starts anti-entropy with this member, to fetch what was published before. The subscription
+        # reaches the publisher while the connection for that is being opened, so no update falls in between.
         self._drive(partial(self._replica.connected, name))
 
     def _disconnected(self, name: str) -> None:
@@ -531,7 +546,7 @@ class Node:
             self._report_refused(f"{address} does not have this cluster's secret")
 
     def _is_member(self, address: str) -> bool:
-        """Members that are down count too, because they may only be busy."""
+        """Return whether a known member has this address. DOWN members are included, because they may only be busy."""
         return any(other.member.address == address for other in self._replica.membership.others.values())
 
     def _unsent(self) -> None:
@@ -558,7 +573,10 @@ class Node:
             raise self._failure.with_traceback(self._failure_trace)  # else each raise would lengthen the traceback
 
     def _raise_unsupervised_failure(self) -> None:
-        """Raise the node's failure, unless `run` reports it. The program can then still use the node to shut down."""
+        """Raise the node's failure, unless `run` reports it.
+
+        A program that learns of the failure from `run` can therefore still call the node's methods while it shuts down.
+        """
         if self._failure is not None and not self._supervisors:
             self._raise_failure()
 
@@ -573,7 +591,7 @@ class Node:
         return (*self.config.seeds, *self._more_seeds())
 
     async def _wait_for_member(self, deadline: float) -> bool:
-        """Wait until another member is visible or the loop's clock reaches `deadline`. Return whether one is."""
+        """Wait for a visible member until `deadline` on the loop's clock, and return whether there is one."""
         self._raise_unsupervised_failure()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
@@ -609,7 +627,7 @@ class Node:
         members = {(to.address, to.router_port): self._router(to) for to in self._replica.lookup.members()}
         # An unknown seed may listen with any of the secrets, so each attempt tries the next one.
         key = next(self._seed_keys)
-        return [members.get(place) or Address(*place, key) for place in addresses]
+        return [members.get(endpoint) or Address(*endpoint, key) for endpoint in addresses]
 
     def _router(self, member: Member) -> Address:
         return Address(member.address_for(self.me), member.router_port, member.server_key)

@@ -101,7 +101,7 @@ MODULES: Final[Mapping[str, str]] = {
     "gossip.transport": "gossip.network.transport",
     "gossip.zap": "gossip.network.zap",
 }
-# Limits of buffers and delays that no longer exist.
+# These constants of earlier releases set limits for buffers and delays that no longer exist.
 BYTES_MAX: Final = 0
 PER_OWNER_MAX: Final = 0
 WHOLE_DELAY_S: Final = 0.0

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Content(owner_sets.OwnerSets):
-    """Ignores `taught`, because a replica now forwards every update that is new to it."""
+    """`OwnerSets` with the released argument `taught`, which once suppressed forwarding and is now ignored."""
 
     def apply(self, delta: Delta, source: str, now: float, *, taught: bool = False) -> None:
         """Merge a delta."""
@@ -27,7 +27,7 @@ class Content(owner_sets.OwnerSets):
 
 
 class Encounters(member_records.MemberRecords):
-    """Ignores `taught`, as `Content` does."""
+    """`MemberRecords` with the released argument `taught`, which is now ignored."""
 
     def learn(
         self, claim: Claim, now: float, *, source: str = "", witnessed: bool = False, taught: bool = False
@@ -45,7 +45,7 @@ class Exchange(anti_entropy.AntiEntropy):
 
 
 class Gaps(gaps.Gaps):
-    """Does not buffer out-of-order deltas. That was always allowed, because they are pulled again."""
+    """`Gaps` with the released methods for buffering out-of-order deltas. They keep nothing: such deltas are pulled."""
 
     def keep(self, delta: Delta) -> None:
         """Drop the delta."""
@@ -56,7 +56,10 @@ class Gaps(gaps.Gaps):
 
 
 class Host(Machine):
-    """Accepts both released signatures. The sixth positional argument is `saved` if a tuple, and else `replica`."""
+    """`Machine` with both of its released signatures.
+
+    The sixth positional argument is taken as `saved` if it is a tuple, and as `replica` otherwise.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if len(args) > 5 and not isinstance(args[5], tuple):

@@ -6,12 +6,13 @@ sockets is derived here, and applications can derive their own keys with `Cluste
 **File format.** A text file has one secret on each line: the current one first, then previous ones. A secret is any
 text of at least 32 bytes, such as the output of `openssl rand -base64 32`. Surrounding white space, empty lines and
 comments (`# ...`) are ignored. `openssl` and `base64` wrap long output, so a line that is too short for a secret
-continues the line above. A file that is not ASCII is a single binary secret. To put such a secret in a list, write
-`base64:` followed by its base64 encoding.
+continues a base64 line of 64 or 76 characters above it. A file that is not ASCII is a single binary secret. To put a
+binary secret on a line of a text file, write `base64:` followed by its base64 encoding.
 
 A byte order mark, or a letter such as `ö` in a comment, also makes a file non-ASCII. The whole file is then the current
-secret, as in the first release. The secrets in its text are accepted too, so nodes with a clean copy of the file can be
-members. They cannot join through this node, which `ClusterSecret.remark` explains.
+secret, for compatibility with the first release. The secrets on its lines are accepted as previous secrets, so nodes
+with a plain ASCII copy of the file can be members. Those nodes cannot use this node as their seed, because they lack
+the key with which it listens. `ClusterSecret.remark` then holds a warning.
 
 **Rotation.** A node accepts every secret in the file. It listens with the key of the current secret, and advertises
 that key in its record. To rotate without downtime, add the new secret above the old one and restart the nodes one by
@@ -40,10 +41,10 @@ SERVER_KEY_BYTES: Final = 32
 SECRET_BYTES_MIN: Final = 32
 SECRET_BYTES_MAX: Final = 4096
 SECRETS_MAX: Final = 4
-"""The limit for the current and previous secrets together. Each adds a comparison to every authentication."""
+"""The maximum number of secrets, the current one included. Each adds a comparison to every authentication."""
 
 FILE_BYTES_MAX: Final = 2 * SECRETS_MAX * SECRET_BYTES_MAX
-"""The most bytes read from a file. A file that is cut off here has a line that is too long, or too many lines."""
+"""The maximum number of bytes read from a secret file. It is twice what the longest allowed secrets need."""
 
 _BASE64: Final = b"base64:"
 _WRAP_COLUMNS: Final = (64, 76)

@@ -30,10 +30,12 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """The network's faults: the probabilities of loss and duplication, and a uniform range of latency in seconds.
+    """The network's faults.
 
-    `latency_between_s`, if given, applies between zones. With `ordered`, messages between two nodes keep their order,
-    as on a TCP connection.
+    - `loss`, `duplication`: the probabilities that a message is lost, and that it is delivered twice.
+    - `latency_s`: the range of a message's latency, which is uniformly distributed.
+    - `latency_between_s`: if given, the range between zones.
+    - `ordered`: whether messages between two nodes keep their order, as on a TCP connection.
     """
 
     loss: float = 0.0
@@ -60,12 +62,18 @@ class Change:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """A node's machine. The epoch `counter` and the `saved` keys survive the end of its process.
+    """A node's machine, which outlives the node's process.
 
-    `port` serves as its address: it is the publish port, and the router port is the next one. `life` changes whenever a
-    process starts or ends. `listens_to` has the publish port of each neighbour, and `awaits` the tracked changes that
-    have not arrived yet. `turn_s` is the length of one iteration of a busy event loop, which delays all work to the
-    next iteration. It is 0 for an idle loop.
+    - `port`: the publish port, which serves as the machine's address. The router port is `port + 1`.
+    - `clock_s`: the offset of the machine's clock from simulated time.
+    - `counter`: the content of the epoch file.
+    - `saved`: the content of the key file, as an epoch counter and keys.
+    - `replica`: the running process, or None.
+    - `life`: a number that identifies the process. It changes whenever a process starts or ends.
+    - `listens_to`: the publish port of each neighbour.
+    - `awaits`: the tracked changes that have not arrived here yet.
+    - `turn_s`: the length of one iteration of a busy event loop, which delays all work to the next iteration. It is 0
+      for an idle loop.
     """
 
     name: str
@@ -102,7 +110,10 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class _InFlight:
-    """A message in transit, with the process that sent it. `said` is None if the receiver must decode `frames`."""
+    """A message in transit, with the process that sent it.
+
+    `said` is the message as objects, or None if the receiver must decode `frames`.
+    """
 
     origin: Machine
     origin_life: int

@@ -40,10 +40,13 @@ CONNECT_S: Final = 0.002
 RECONNECT_S_MAX: Final = 0.2
 """The interval at which ZeroMQ retries a connection to a process that is not running."""
 SEEK_S: Final = 1.0
+"""The time between attempts to join while a node knows no other member."""
 REJOIN_S: Final = 10.0
+"""How often a node that has joined still contacts one seed."""
 ROUNDING_S: Final = 1e-9
+"""The tolerance for rounding errors when a deadline is compared with a machine's clock."""
 CHECK_EVERY: Final = 20
-"""A node's invariants are checked after one input in this many."""
+"""The default number of inputs, over all nodes, between two checks of a replica's invariants."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +61,13 @@ class Snapshot:
 class Simulation(Network):
     """A cluster of simulated nodes. `now` is the time in seconds since the start.
 
-    `seeds` names the nodes to join through. If it is empty, all running nodes are seeds. `zones` maps names to zones,
-    and `config` has settings for all nodes. `check_every` 0 turns off the invariant checks, which cost far more than
-    the simulation itself.
+    - `seed` is the random seed of the run.
+    - `seeds` names the nodes to join through. If it is empty, all running nodes are seeds.
+    - `check_every` is the number of inputs between two checks of the invariants. 0 turns off the checks, which cost far
+      more than the simulation itself.
+    - `decode_every` is the number of messages of which one is decoded from its bytes.
+    - `config` has settings for all nodes.
+    - `zones` maps node names to zones.
     """
 
     def __init__(
@@ -135,9 +142,10 @@ class Simulation(Network):
             self._seek(host, host.life, first=False)
 
     def crash(self, name: str, *, lose_epoch: bool = False, silently: bool = False) -> None:
-        """Kill a node's process. `lose_epoch` also loses its disk.
+        """Kill a node's process.
 
-        With `silently` its connections do not break, as after a power loss.
+        If `lose_epoch` is true, its epoch file is lost too. If `silently` is true, its connections do not break, as
+        after a power loss.
         """
         self._end(self.hosts[name], lose_epoch=lose_epoch, silently=silently)
 
@@ -158,7 +166,7 @@ class Simulation(Network):
             host.clock_s += duration_s
 
     def snapshot(self, name: str) -> Snapshot | None:
-        """Copy a machine's state. Return None during work in steps, because generators cannot be copied."""
+        """Copy a machine's state. Return None during a multi-step task, because its generator cannot be copied."""
         host = self.hosts[name]
         try:
             return Snapshot(copy.deepcopy(self.replica(name)), host.counter, host.clock(self.now))

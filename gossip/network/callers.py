@@ -19,14 +19,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 _ABANDONED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-"""The usual event for a client without a secret. A member causes it too if either side is too busy to finish."""
+"""The event for a handshake that ended without a stated reason, which is usual for a client without a secret. A member
+causes the same event if either side is too busy to finish the handshake.
+"""
 _FAILURES: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, _ABANDONED)
 
 
 class Callers:
-    """Calls `refused` with the address of each client that is refused at `port`, or with "" if it is unknown.
+    """Watches one listening socket, and reports the clients that it refuses.
 
-    An abandoned handshake is not reported if `is_member` returns true for its address.
+    - `port` is the socket's port.
+    - `refused` is called with the IP address of each refused client, or with "" if the address is unknown.
+    - `is_member` returns whether a member has an address. A handshake that a member abandons is not reported.
     """
 
     def __init__(
@@ -36,12 +40,12 @@ class Callers:
         self._port = port
         self._refused = refused
         self._addresses: dict[int, str] = {}
-        self._failure = 0  # libzmq's failure event for the connection that it closes next
+        self._failure = 0  # the failure event of the connection that libzmq will close next, or 0
 
     def events(self) -> Mapping[int, Callable[[int], None]]:
         """Return a handler for each monitor event. A handler receives the event's value."""
-        ends: dict[int, Callable[[int], None]] = {event: partial(self._fail, event) for event in _FAILURES}
-        return ends | {zmq.EVENT_ACCEPTED: self._accept, zmq.EVENT_DISCONNECTED: self._close}
+        failures: dict[int, Callable[[int], None]] = {event: partial(self._fail, event) for event in _FAILURES}
+        return failures | {zmq.EVENT_ACCEPTED: self._accept, zmq.EVENT_DISCONNECTED: self._close}
 
     def _accept(self, descriptor: int) -> None:
         self._addresses.pop(descriptor, None)

@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     Frames = list[bytes]
 
 STUCK_S: Final = 5.0
-"""A connection that has accepted no message for this time is replaced when the next message is sent."""
+"""How long a connection's write buffer may stay non-empty. After that, the next send replaces the connection."""
 TURN_S: Final = 0.003
-"""How long one socket's messages are handled before other work runs. With one message per loop iteration, requests from
-a hundred nodes would wait a hundred iterations, and those are long on a busy node.
+"""The time for which one socket's messages are handled before other work runs. If each loop iteration handled only one
+message, the last of a hundred requests would wait a hundred iterations, and iterations are long on a busy node.
 """
 WAITING_MAX: Final = 64
 """The most messages queued while the channel opens. Further ones are dropped."""
@@ -46,7 +46,15 @@ def _ignore(_frames: Frames) -> None:
 
 @dataclass(eq=False)
 class Channel:
-    """A ZeroMQ socket, the aiozmq protocol for it, and the messages sent before it is open."""
+    """One ZeroMQ socket on the event loop. The channel is also the protocol object that aiozmq calls.
+
+    - `registry`: the transport's set of channels. A channel removes itself from the set when it has closed.
+    - `receive`: called with the frames of each incoming message.
+    - `used_at`: when the transport last used this channel, for closing idle ones.
+    - `waiting`: the messages that were sent before the channel was open.
+    - `waiting_since`: when `stuck` first found messages in aiozmq's write buffer, or None.
+    - `monitor`: the channel that receives this socket's connection events.
+    """
 
     socket: zmq.Socket[bytes]
     registry: set[Channel]
@@ -160,7 +168,7 @@ class Channel:
                 self.transport.resume_reading()
 
     def _next(self) -> Frames | None:
-        """Return the next queued message, or None. After an error, aiozmq reports it when it resumes reading."""
+        """Return the next queued message, or None. A socket error is left for aiozmq to report when it reads again."""
         try:
             return None if self.closing else self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.ZMQError:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 EPOCH_FILE_BYTES_MAX: Final = 32
+"""The maximum number of bytes read from the file, which holds one decimal number."""
 
 
 def load_counter(path: Path | None) -> int:

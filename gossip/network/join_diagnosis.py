@@ -11,7 +11,8 @@ A seed never says why it refuses a node, so the cause is inferred from how far a
 | is refused                     | the port does not send ZeroMQ's greeting      | `WRONG_PORT`    |
 | is refused                     | the port sends the greeting                   | `OTHER_SECRET`  |
 
-The further tests run only after a refusal, because a seed would count them as refused connections.
+The subscriber test and the greeting test run only after a refusal, because a working seed would count them as refused
+connections.
 """
 
 from __future__ import annotations
@@ -134,7 +135,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _is_local(host: str) -> bool:
-    """Return whether an IP address belongs to this machine, which is when a socket can be bound to it."""
+    """Return whether an IP address belongs to this machine, by trying to bind a socket to it."""
     try:
         family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as trial:

@@ -1,7 +1,8 @@
 """Stores a node's keys when it leaves, so that it has to send only the changes after a restart.
 
-The file is next to the epoch file. If it is missing, outdated or damaged, the node sends its whole set instead. It is
-valid only for the epoch that wrote it, so it is ignored after a later epoch has crashed. The format is:
+The key file is next to the epoch file. If the key file is missing, outdated or damaged, the node sends its whole set
+instead. The file is valid only for the epoch that wrote it. If the node has since run again and crashed, the counters
+differ and the file is ignored. The format is:
 
     magic, the epoch counter (8 bytes), a hash of the rest (16 bytes), then each key after its length (2 bytes)
 """
@@ -28,7 +29,7 @@ KEY_FILE_BYTES_MAX: Final = _HEADER_BYTES + OWNER_BYTES_MAX + LENGTH_BYTES * KEY
 
 
 def load_keys(epoch_file: Path | None, counter: int) -> list[bytes]:
-    """Return the keys with which the epoch of this counter ended, or an empty list if they are unknown."""
+    """Return the keys that the node held when it left in epoch `counter`, or an empty list if they are unknown."""
     if epoch_file is None:
         return []
     try:
@@ -48,7 +49,7 @@ def load_keys(epoch_file: Path | None, counter: int) -> list[bytes]:
 
 
 def save_keys(epoch_file: Path | None, counter: int, keys: Sequence[bytes]) -> None:
-    """Store the keys with which the epoch of this counter ends. Errors are ignored.
+    """Store the keys that the node holds as it leaves in epoch `counter`. Errors are ignored.
 
     Tens of thousands of keys take a few milliseconds. There is no fsync, because the hash detects a partial write.
     """

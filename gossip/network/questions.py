@@ -1,7 +1,7 @@
 """Matches requests and responses between the applications on two members (`Node.ask`).
 
-The receiver responds immediately or not at all. Nothing is retried here: the caller sets a timeout, and can then try
-another member.
+A request is a `Question` message, and its response is an `Answer` with the same number. The receiver responds
+immediately or not at all. Nothing is retried here: the caller sets a timeout, and can then try another member.
 """
 
 from __future__ import annotations
@@ -34,12 +34,15 @@ class PendingQuestions:
 
     @contextmanager
     def asking(self, name: str, payload: bytes) -> Iterator[tuple[Question, asyncio.Future[bytes]]]:
-        """Yield a request for the member `name`, and a future for the response that is valid inside the context."""
+        """Yield a request for the member `name`, and a future for the response.
+
+        A response that arrives after the `with` block has ended is dropped.
+        """
         number = next(self._numbers)
-        answered = asyncio.get_running_loop().create_future()
-        self._open[number] = name, answered
+        response = asyncio.get_running_loop().create_future()
+        self._open[number] = name, response
         try:
-            yield Question(number, payload), answered
+            yield Question(number, payload), response
         finally:
             del self._open[number]
 
@@ -51,11 +54,11 @@ class PendingQuestions:
             except ValueError:
                 self._counters.dropped["question"] += 1
                 return []
-        name, answered = self._open.get(message.number, ("", None))
-        if answered is None or name != sender or answered.done():
+        name, response = self._open.get(message.number, ("", None))
+        if response is None or name != sender or response.done():
             self._counters.dropped["answer"] += 1
         else:
-            answered.set_result(message.payload)
+            response.set_result(message.payload)
         return []
 
 

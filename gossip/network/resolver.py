@@ -14,6 +14,7 @@ from ipaddress import ip_address
 from typing import Final, cast
 
 LOOK_UP_S_MAX: Final = 5.0
+"""The timeout of `Resolver.look_up`, including the wait for the previous lookup."""
 
 
 class Resolver:
@@ -40,21 +41,21 @@ class Resolver:
                 target=_resolve_in_thread, args=(host, loop, self._running), name="resolver", daemon=True
             )
             thread.start()
-            answer = await asyncio.shield(self._running)
-        if isinstance(answer, OSError):
-            raise answer
-        return answer
+            result = await asyncio.shield(self._running)
+        if isinstance(result, OSError):
+            raise result
+        return result
 
 
 def _resolve_in_thread(host: str, loop: asyncio.AbstractEventLoop, future: asyncio.Future[list[str] | OSError]) -> None:
-    answer: list[str] | OSError
+    result: list[str] | OSError
     try:
         # Ask for one socket type, so that each address is returned once.
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        answer = [cast("str", entry[4][0]) for entry in found]
+        result = [cast("str", entry[4][0]) for entry in found]
     except OSError as error:
-        answer = error
+        result = error
     except UnicodeError as error:  # a label that is empty or too long
-        answer = OSError(f"{host!r} is not a host name: {error}")
+        result = OSError(f"{host!r} is not a host name: {error}")
     with suppress(RuntimeError):  # the loop is closed
-        loop.call_soon_threadsafe(future.set_result, answer)
+        loop.call_soon_threadsafe(future.set_result, result)

@@ -43,17 +43,24 @@ if TYPE_CHECKING:
     Event = Callable[[int], None]
 
 SOCKETS_MAX: Final = 32_768
+"""The maximum number of ZeroMQ sockets of one node."""
 FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX
+"""The maximum size of a frame in a request or reply. libzmq closes a connection that sends a larger frame. libzmq does
+not limit the size of a whole message, so the codec checks that.
+"""
 PUBLISHED_FRAME_BYTES_MAX: Final = 1024 * 1024
-"""libzmq closes a connection that sends a larger frame. It does not limit the whole message, so the codec does."""
+"""The maximum size of a frame in a publication. libzmq enforces it like `FRAME_BYTES_MAX`."""
 
 DEALERS_MAX: Final = 64
+"""The maximum number of open DEALER sockets, each for requests to one address."""
 DEALER_IDLE_S: Final = 30.0
+"""The time without use after which a DEALER socket is closed."""
 DEALER_KEEP_S: Final = 5.0
-"""A DEALER socket is closed after `DEALER_IDLE_S` without use, or after `DEALER_KEEP_S` if there are too many. With a
-shorter time, the connections of a busy machine would evict each other before any handshake completed.
+"""The time after its last use during which a DEALER socket is not evicted for a new one. With a shorter time, the
+connections of a busy machine would evict each other before any handshake completed.
 """
 LEAVE_LINGER_MS: Final = 500
+"""How long closing waits for the last publications, such as the LEFT record, to be sent."""
 
 _CONNECTION: Final[Mapping[int, int]] = {
     zmq.TCP_KEEPALIVE: 1,
@@ -70,9 +77,9 @@ _PUBLISH: Final = {
     zmq.SNDHWM: 1000,
     zmq.LINGER: LEAVE_LINGER_MS,
 }
-# There is no receive limit, because any limit would drop messages when the loop stalls briefly. The message rate times
-# the length of the stall bounds the memory, and a supervisor ends a process that stalls for long. libzmq does not
-# report the length of this queue.
+# A SUB socket has no receive limit, because any limit would drop messages when the event loop stalls briefly. The queue
+# grows to at most the message rate times the length of the stall, and a supervisor ends a process that stalls for long.
+# libzmq does not report the length of this queue.
 _SUBSCRIBE: Final = {
     **_CONNECTION,
     zmq.MAXMSGSIZE: PUBLISHED_FRAME_BYTES_MAX,
@@ -85,8 +92,8 @@ _SUBSCRIBE: Final = {
 # ROUTER_MANDATORY is off, because a reply to a disconnected client would be an error, and aiozmq closes the socket on
 # errors. Beyond RCVHWM messages, a fast sender's messages queue up on its own side.
 _ROUTER: Final = {**_CONNECTION, zmq.MAXMSGSIZE: FRAME_BYTES_MAX, zmq.SNDHWM: 1000, zmq.RCVHWM: 64, zmq.LINGER: 0}
-# libzmq reconnects forever. Otherwise each socket would need a monitor to detect that it is dead. This is cheap,
-# because unused sockets are closed soon.
+# libzmq reconnects a DEALER socket forever. If it gave up, each socket would need a monitor to detect that. The retries
+# cost little, because unused sockets are closed soon.
 _DEALER: Final = {
     **_CONNECTION,
     zmq.MAXMSGSIZE: FRAME_BYTES_MAX,
@@ -99,7 +106,7 @@ _DEALER: Final = {
     zmq.RECONNECT_IVL_MAX: 2_000,
     zmq.CONNECT_TIMEOUT: 2_000,
 }
-# There is no limit, because libzmq's I/O thread blocks when a monitor's queue is full, and that stops all sockets.
+# A monitor's queue has no limit, because libzmq's I/O thread blocks when that queue is full, which stops all sockets.
 _MONITOR: Final[Mapping[int, int]] = {zmq.RCVHWM: 0, zmq.LINGER: 0}
 
 
@@ -127,7 +134,10 @@ class Handler:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A socket of another node. `server_key` is its public key, or empty for that of this node's current secret."""
+    """The address of another node's socket.
+
+    `server_key` is that node's public CURVE key. If it is empty, the key of this node's current secret is assumed.
+    """
 
     host: str
     port: int
@@ -138,6 +148,7 @@ class Knock(Enum):
     """The result of an attempt to connect to another node."""
 
     LET_IN = auto()
+    """The handshake succeeded."""
     REFUSED = auto()
     """The other side closed the connection during the handshake."""
     UNANSWERED = auto()
@@ -145,10 +156,11 @@ class Knock(Enum):
 
 
 class Transport:
-    """The sockets of one node. `curve_keys` are the cluster's key pairs, current first, or empty for no security.
+    """The sockets of one node.
 
-    The node listens with the current pair and accepts clients with any pair. As a client it uses the pair with which
-    the server listens, if it has that pair, because the server may know no other.
+    `curve_keys` has a key pair for each cluster secret, the current one first. An empty list turns security off. The
+    node listens with the current pair, and accepts clients that use any pair. As a client, the node uses the same pair
+    as the server, if it has that pair, because the server may know no other.
     """
 
     def __init__(self, handler: Handler, curve_keys: Sequence[CurveKeys] = ()) -> None:
@@ -223,20 +235,23 @@ class Transport:
             channel.close()
 
     async def knock(self, address: Address, *, publishes: bool, timeout_s: float) -> Knock:
-        """Test whether another node's XPUB or ROUTER socket completes a handshake with this node."""
+        """Test whether another node's socket completes a handshake with this node.
+
+        `publishes` is true if `address` is a publish port (XPUB), and false if it is a router port (ROUTER).
+        """
         if self._closed:
             return Knock.UNANSWERED
         kind, options = (zmq.SUB, _SUBSCRIBE) if publishes else (zmq.DEALER, _DEALER)
         channel = self._channel(self._client(kind, options, address.server_key))
         found, accepted = [Knock.UNANSWERED], asyncio.Event()
-        reached: dict[int, Event] = {
+        handlers: dict[int, Event] = {
             zmq.EVENT_DISCONNECTED: lambda _: found.append(Knock.REFUSED),
             zmq.EVENT_HANDSHAKE_SUCCEEDED: lambda _: accepted.set(),
         }
         try:
             async with asyncio.timeout(timeout_s):
                 await channel.open()
-                await self._monitor(channel, reached)
+                await self._monitor(channel, handlers)
                 channel.connect(address.host, address.port)
                 await accepted.wait()
         except TimeoutError:
@@ -346,11 +361,12 @@ class Transport:
         return dealer
 
     async def _monitor(self, watched: Channel, notify: Mapping[int, Event]) -> None:
-        """Pass a socket's events to `notify`.
+        """Call the handler in `notify` for each event of the socket `watched`. The keys are libzmq's event numbers.
 
-        The monitor connects before libzmq binds, or aiozmq would miss the first event. There must be no await between
-        these two steps, or libzmq could keep a monitor whose other end never appears. Each endpoint is used only once,
-        because libzmq's thread would block forever on sending an event to a closed monitor.
+        The receiving socket connects to the monitor endpoint before libzmq binds it, or aiozmq would miss the first
+        event. There must be no await between connect and bind, or libzmq could keep a monitor whose other end never
+        appears. Each endpoint is used only once, because libzmq's thread would block forever on sending an event to a
+        closed monitor.
         """
         if watched.closing:
             return

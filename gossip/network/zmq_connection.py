@@ -1,6 +1,6 @@
-"""Runs a ZeroMQ socket on the asyncio event loop. It replaces aiozmq on Python 3.14, where that cannot be imported.
+"""Runs a ZeroMQ socket on the asyncio event loop, for Python 3.14, on which aiozmq cannot be imported.
 
-It implements the part of `aiozmq.create_zmq_connection` that `gossip.network.channel` uses.
+This module implements the part of `aiozmq.create_zmq_connection` that `gossip.network.channel` uses.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class ZmqConnection:
             with suppress(zmq.Again):
                 frames = self._socket.recv_multipart(zmq.NOBLOCK)
         self._flush()
-        # Any of the calls above may have consumed the descriptor's edge.
+        # The descriptor signals new events only once, and any of the calls above may have consumed that signal.
         events = int(self._socket.getsockopt(zmq.EVENTS))
         if (events & zmq.POLLIN and not self._paused) or (events & zmq.POLLOUT and self._buffer):
             self._schedule()

@@ -1,7 +1,7 @@
 """Estimates the CPU time that each simulated second of a scenario takes.
 
-The constants are seconds, measured on one core of a small cloud machine. On other machines the result still shows a
-run's relative progress.
+The costs are seconds, measured on one core of a small cloud machine. On other machines the total is off, but the
+estimates still show which share of a run is done.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ if TYPE_CHECKING:
     from gossip.planning.scenario import Scenario
 
 MEET_S: Final = 12e-6
+"""The cost for one node of learning one member."""
 HOLD_S: Final = 2e-6
-"""The cost of learning one member, and of one digest that it holds."""
+"""The cost for one node of learning one digest of a member."""
 EVENT_S: Final = 60e-6
 """The cost of one received message or timer."""
 DUE_PER_S: Final = 5.0
@@ -25,15 +26,19 @@ DUE_PER_S: Final = 5.0
 ENTRY_S: Final = 9e-6
 """The cost of one addition in a message."""
 CLAIM_S: Final = 4e-6
+"""The cost of one member record in a message."""
 CLAIMS_PER_PAIR: Final = 6.0
-"""The cost of one record in a message, and the records sent for each separated pair as a partition starts or heals."""
+"""The number of records sent for each pair of separated nodes when a partition starts or heals."""
 DERIVE_S: Final = 30e-6
 """The cost of a failure for each pair of nodes. Every node recomputes its rings several times."""
 REDUCED_EVENT_S: Final = 7e-6
+"""The cost of one message or timer in the reduced model, in a small cluster."""
 REDUCED_NODES: Final = 10_000
 """The cluster size at which a message in the reduced model costs twice as much as in a small cluster."""
 FLOODS_PER_DEATH: Final = 4.0
+"""The number of records that one failure spreads to all nodes in the reduced model."""
 BATCHES_PER_S: Final = 10.0
+"""The maximum number of publications of one node in a second."""
 
 
 def estimate(scenario: Scenario) -> list[float]:

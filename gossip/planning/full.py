@@ -26,20 +26,25 @@ if TYPE_CHECKING:
     from gossip.state.membership import Claim
 
 STEP_S: Final = 0.125
-"""The resolution of the reported detection times."""
+"""The simulated time of one step, which is the resolution of the reported detection times."""
 STEPS_PER_LOOK: Final = 2
+"""The number of steps between two counts of the nodes that hide each other."""
 STEPS_PER_SECOND: Final = 8
 SETTLE_S: Final = 15.0
-"""The warm-up before the scenario starts. Nodes that have just started forward less than usual."""
+"""The simulated warm-up time before the scenario starts. Nodes that have just started forward less than usual."""
 SEEDS: Final = 3
+"""The number of nodes that act as seeds."""
 KEY_BYTES: Final = 33
 TRACKED_MAX: Final = 500
 """The most additions of a rollout whose latency to every node is measured."""
 LAST_ADD_S: Final = 2.0
-"""No keys are added within this time before the end, because they might not arrive."""
+"""The final part of a run in which no keys are added, because they might not reach all nodes before the end."""
 STALL_MEDIAN_S: Final = 0.3
+"""The median length of a random stall. The lengths are log-normal."""
 STALL_SIGMA: Final = 0.8
+"""The sigma of the log-normal distribution of stall lengths."""
 DRAWS_MAX: Final = 1000
+"""The maximum number of attempts to pick a random node that is not paused."""
 
 
 class FullRun:
@@ -62,7 +67,7 @@ class FullRun:
         self._began_at = 0.0
 
     def steps(self) -> Iterator[float]:
-        """See `gossip.planning.play.Run`."""
+        """Run the scenario. Yield 0 after the setup, then the simulated seconds after each step. Call it only once."""
         pool = [self._rng.randbytes(KEY_BYTES) for _ in range(self._scenario.digests * SHARING)]
         self._cluster.start_acquainted({name: self._rng.sample(pool, self._scenario.digests) for name in self._names})
         for name in self._names:
@@ -86,7 +91,7 @@ class FullRun:
             yield self._record.elapsed_s
 
     def report(self) -> Report:
-        """See `gossip.planning.play.Run`."""
+        """Return the results so far."""
         hosts = self._cluster.hosts.values()
         missing = [change for host in hosts if host.replica is not None for change in host.awaits.values()]
         began_at = self._began_at
@@ -115,9 +120,9 @@ class FullRun:
             self._at(death.at_s, partial(self._die, death))
         for pause in scenario.pauses:
             self._at(pause.at_s, partial(self._pause, pause))
-        for parted in scenario.partitions:
-            self._at(parted.at_s, partial(self._start_partition, parted))
-            self._at(parted.at_s + parted.for_s, self._heal)
+        for partition in scenario.partitions:
+            self._at(partition.at_s, partial(self._start_partition, partition))
+            self._at(partition.at_s + partition.for_s, self._heal)
 
     def _moments(self, per_s: float, at_s: float, until_s: float) -> Iterator[float]:
         """Yield the times of a Poisson process with this rate."""
@@ -175,14 +180,14 @@ class FullRun:
 
     # Measurements.
 
-    def _on_claim(self, speaker: str, claim: Claim) -> None:
+    def _on_claim(self, publisher: str, claim: Claim) -> None:
         """Count a SUSPECT or DOWN record that a node publishes, whether it raised or forwarded it."""
         if not self._began_at:
             return
         name = claim.member.name
         now = self._cluster.now - self._began_at
-        cut_off = self._partitioned and (speaker in self._side) != (name in self._side)
-        if claim.member.status is Status.SUSPECT and claim.accuser == speaker:
+        cut_off = self._partitioned and (publisher in self._side) != (name in self._side)
+        if claim.member.status is Status.SUSPECT and claim.accuser == publisher:
             if name in self._dead:
                 self._dead[name].suspected_at = min(self._dead[name].suspected_at, now)
             elif not cut_off:
@@ -192,12 +197,12 @@ class FullRun:
             self._record.false_downs += name not in self._dead and not cut_off
 
     def _measure_detection(self) -> None:
-        sought = [name for outcome in self._record.fates for name in outcome.seen]
-        if not sought:
+        undetected = [name for outcome in self._record.fates for name in outcome.seen]
+        if not undetected:
             return
         running = self._cluster.running()
         hiding: Counter[str] = Counter()
-        for name in sought:
+        for name in undetected:
             hiding[name] = self._cluster.views(name).count(Visibility.HIDDEN)
         for outcome in self._record.fates:
             outcome.look(hiding, len(running), self._record.elapsed_s)
@@ -229,10 +234,10 @@ class _Watched(Simulation):
         seeds: list[str],
         faults: Faults,
         zones: dict[str, str],
-        said: Callable[[str, Claim], None],
+        on_claim: Callable[[str, Claim], None],
     ) -> None:
         super().__init__(seed, seeds, faults, check_every=0, decode_every=100, zones=zones)
-        self._on_claim = said
+        self._on_claim = on_claim
 
     def perform(self, host: Machine, output: Output, asker: tuple[Machine, int] | None) -> None:
         """Report the records in an output, then carry it out."""

@@ -27,9 +27,9 @@ COLOURS: Final = ("#0b62a4", "#c4501b", "#3b7d23")
 
 @dataclass(frozen=True, slots=True)
 class _Chart:
-    """A title and a value for each second, or None where there is none.
+    """One chart. `values` has a value for each second, or None for a second without one.
 
-    With `decades` the scale is logarithmic and starts at 1. Otherwise it is linear.
+    If `decades` is true, the scale is logarithmic and starts at 1. Otherwise it is linear.
     """
 
     title: str

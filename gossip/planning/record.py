@@ -18,16 +18,23 @@ else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 WHEN: Final = ("quiet", "roll-out", "partition", "later")
+"""The phases of a run by which the latencies of changes are grouped."""
 ECHO_S: Final = 1.0
-"""Changes made this long after a rollout still count towards it, because nodes are still batching and forwarding."""
+"""The time after a rollout in which changes still count as part of it, because nodes are still batching and forwarding.
+"""
 
 WATCH_S: Final = 15.0
-"""A partition counts as healed when no node is hidden. A node that is hidden again within this time resets that."""
+"""How long after the end of a partition its recovery is watched. The partition counts as healed when no running node is
+hidden. If a node is hidden again within this time, the partition no longer counts as healed.
+"""
 
 
 @dataclass(slots=True)
 class DeathOutcome:
-    """The detection times for the nodes of one `Death`. `seen` has the nodes that are not hidden everywhere yet."""
+    """The detection times for the nodes of one `Death`.
+
+    `victims` names the failed nodes. `seen` has the victims that some running node does not hide yet.
+    """
 
     death: Death
     victims: list[str]
@@ -37,7 +44,10 @@ class DeathOutcome:
     seen: dict[str, None] = field(default_factory=dict)
 
     def look(self, hiding: dict[str, int], observers: int, now: float) -> None:
-        """Update the detection times. `hiding` has the number of observers that now hide each failed node."""
+        """Update the detection times.
+
+        `observers` is the number of running nodes. `hiding` has, for each failed node, how many of them now hide it.
+        """
         for name in list(self.seen):
             if hiding.get(name, 0):
                 self.hidden_first_at = min(self.hidden_first_at, now)
@@ -67,7 +77,10 @@ class SecondStats:
 
 
 class Record:
-    """The measurements of one run. Times are seconds since the start of the scenario."""
+    """The measurements of one run. Times are seconds since the start of the scenario.
+
+    `fates` has the outcome of each `Death`, and `scars` the outcome of each `Partition`.
+    """
 
     def __init__(self, scenario: Scenario, model: str) -> None:
         self.scenario = scenario
@@ -85,9 +98,10 @@ class Record:
         self._accusations += 1
 
     def hidden(self, within: int, pairs: int) -> None:
-        """Record the number of `pairs` of running nodes in which one hides the other although they are connected.
+        """Record how many pairs of running nodes there are now in which one node hides the other.
 
-        `within` counts the pairs on the same side of the current or last partition.
+        `pairs` counts the pairs whose nodes can reach each other. `within` counts only the pairs on the same side of
+        the current or last partition.
         """
         self._hidden_pairs = max(self._hidden_pairs, pairs)
         for outcome in self.scars[-1:]:
@@ -107,8 +121,9 @@ class Record:
         self.seconds.append(moment)
 
     def report(self, changes: Sequence[Change], missing: Iterable[Change]) -> Report:
-        """Build the report from the tracked `changes`. `missing` has a change once for each node that it did
-        not reach.
+        """Build the report.
+
+        `changes` lists the tracked changes. `missing` lists a change once for each node that the change did not reach.
         """
         by_when: dict[str, list[Change]] = {when: [] for when in WHEN}
         lacking = dict.fromkeys(WHEN, 0)

@@ -36,9 +36,12 @@ if TYPE_CHECKING:
     from gossip.planning.scenario import Scenario
 
 STEP_S: Final = 0.125
+"""The simulated time of one step, which is the resolution of the reported detection times."""
 STEPS_PER_SECOND: Final = 8
 TRACKED_MAX: Final = 200
+"""The maximum number of additions of a rollout whose latency to every node is measured."""
 LAST_ADD_S: Final = 2.0
+"""The final part of a run in which no keys are added, because they might not reach all nodes before the end."""
 ROUND_TRIPS_S: Final = 2.0
 """The number of round trips in an anti-entropy round before the missing updates arrive."""
 
@@ -72,7 +75,7 @@ class ReducedRun:
         self.alive = self._deaths.alive
 
     def steps(self) -> Iterator[float]:
-        """See `gossip.planning.play.Run`."""
+        """Run the scenario. Yield 0 after the setup, then the simulated seconds after each step. Call it only once."""
         numbers = {name: number for number, name in enumerate(self._scenario.names)}
         self._neighbours = [[numbers[name] for name in names] for names in overlay.graph(list(numbers)).values()]
         self._schedule()
@@ -89,7 +92,7 @@ class ReducedRun:
             yield self.now
 
     def report(self) -> Report:
-        """See `gossip.planning.play.Run`."""
+        """Return the results so far."""
         missing = [
             change
             for bit, change in self._tracked.items()

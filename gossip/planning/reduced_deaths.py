@@ -49,7 +49,7 @@ class Flood(Protocol):
 
 @dataclass(slots=True)
 class _Suspicion:
-    """One node's suspicion of one failed member, and whether that node has it as DOWN."""
+    """One node's suspicion of one failed member. `down` is true once that node considers the member DOWN."""
 
     started: float
     confirmed: float = inf
@@ -60,7 +60,11 @@ class _Suspicion:
 
 @dataclass(slots=True)
 class _Victim:
-    """A failed member. `down_bit` is the claim that it is DOWN, and `hidden` counts the nodes that hide it."""
+    """A failed member.
+
+    `down_bit` is the bit that stands for the claim that the member is DOWN, or 0 before any node has made that claim.
+    `hidden` counts the nodes that hide the member.
+    """
 
     name: str
     outcome: DeathOutcome

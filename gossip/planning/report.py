@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Propagation:
-    """The latency of changes to each other node.
+    """The time that changes took to reach each other node.
 
-    `when` is the phase in which they were made: quiet (before the first event), roll-out, partition or later. `missing`
-    counts the pairs of a change and a running node that it had not reached by the end.
+    `when` is the phase in which the changes were made: quiet (before the first event), roll-out, partition or later.
+    `missing` counts each change once for every running node that it had not reached by the end.
     """
 
     when: str
@@ -30,7 +30,12 @@ class Propagation:
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """The traffic per node and second: the average, and the peak of any node. `when` is quiet, roll-out or whole."""
+    """The traffic that a node receives in a second.
+
+    - `when`: the phase, which is quiet, roll-out or whole.
+    - `bytes_in`, `messages_in`: the averages over all nodes and seconds.
+    - `bytes_in_max`: the highest value of any node in any second.
+    """
 
     when: str
     bytes_in: float
@@ -40,9 +45,12 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class Detection:
-    """The time from a failure to its detection, or None if it was not detected before the end.
+    """The times from a failure to its detection. A time is None if that stage was not reached before the end.
 
-    `suspected_s` and `hidden_first_s` are for the first failed node and observer, `hidden_everywhere_s` for the last.
+    - `what`: "crash" or "power loss".
+    - `suspected_s`: until any node suspected one of the failed nodes.
+    - `hidden_first_s`: until any node hid one of the failed nodes.
+    - `hidden_everywhere_s`: until all running nodes hid all of the failed nodes.
     """
 
     what: str
@@ -57,8 +65,9 @@ class Detection:
 class Healing:
     """The recovery from a partition.
 
-    `healed_s` is the time from its end until all nodes saw each other, or None if that did not happen before the next
-    partition or the end. `hidden_within_max` is the peak number of pairs on one side in which one node hid the other.
+    - `healed_s`: the time from the end of the partition until all nodes saw each other. It is None if that did not
+      happen before the next partition or the end of the run.
+    - `hidden_within_max`: the peak number of pairs of nodes on the same side in which one node hid the other.
     """
 
     at_s: float
@@ -71,8 +80,10 @@ class Healing:
 class Second:
     """The figures for one second.
 
-    They are the average bytes per node, the latency of the changes made in it, the pairs of connected running nodes in
-    which one hides the other, and the false suspicions.
+    - `bytes_in`: the average number of bytes that a node received.
+    - `p99_s`: the 99th percentile of the latency of the changes made in this second, or None if there are none.
+    - `hidden_pairs`: the number of pairs of connected, running nodes in which one node hid the other.
+    - `accusations`: the number of false suspicions.
     """
 
     at_s: int
@@ -109,5 +120,5 @@ class Report:
 
 
 def quantile(ordered: Sequence[float], part: float) -> float | None:
-    """Return the smallest of the sorted values that a share `part` (0 to 1) of them does not exceed."""
+    """Return a quantile of the sorted values `ordered`, or None if there are none. `part` is 0.5 for the median."""
     return ordered[max(0, math.ceil(part * len(ordered)) - 1)] if ordered else None

@@ -14,9 +14,12 @@ if TYPE_CHECKING:
 FULL_NODES_MAX: Final = 1000
 """The largest cluster that is simulated with real replicas. With 20 digests on each node it takes 1 GB of memory."""
 PAIRS_MAX: Final = 20_000_000
-"""The limit for nodes x nodes x digests, which is the number of pairs in all replicas. Each takes about 40 bytes."""
+"""The limit for nodes x nodes x digests, which is the number of (key, holder) pairs in all replicas. Each pair takes
+about 40 bytes.
+"""
 DURATION_S_MAX: Final = 7200.0
 ADDS_MAX: Final = 50_000
+"""The maximum number of digests added during one run."""
 EVENTS_MAX: Final = 100
 """The limit for deaths, pauses and partitions together."""
 ZONES_MAX: Final = 100
@@ -24,14 +27,17 @@ AFTERMATH_S: Final = 20.0
 """The default time simulated after the last event. It is enough to detect failures and to heal a partition."""
 
 SHARING: Final = 20
-"""Each node's digests are drawn from a pool this many times as large, so that nodes have images in common."""
+"""The size of the pool from which initial digests are drawn, as a multiple of `Scenario.digests`. A limited pool gives
+nodes digests in common.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A permanent failure of randomly chosen nodes: a crash or, with `silently`, a power loss.
+    """A permanent failure of randomly chosen nodes. `nodes` is their number.
 
-    After a power loss, their connections do not break.
+    By default they crash, which breaks their connections. If `silently` is true they lose power, and their connections
+    do not break.
     """
 
     at_s: float
@@ -50,9 +56,9 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """A temporary partition between the first `share` of the nodes and the rest.
+    """A temporary partition. `share` is the share of the nodes on one side, counted from the first node.
 
-    Zones are blocks of consecutive nodes, so a share of 0.5 separates two zones.
+    Zones are blocks of consecutive nodes, so with two zones a share of 0.5 separates them.
     """
 
     at_s: float
@@ -73,7 +79,9 @@ class Scenario:
     """The steady rate at which digests are added in the whole cluster, each on a random node."""
 
     rollout_at_s: float = 10.0
+    """When the rollout starts. In a rollout, many nodes add the layers of the same new image."""
     rollout_for_s: float = 5.0
+    """How long the rollout lasts."""
     rollout_adds_per_s: float | None = None
     """The rate at which nodes add the layers of one new image during the rollout, in the whole cluster. The default is
     0.4 for each node, which is an image of twelve layers in 30 seconds.
@@ -83,8 +91,9 @@ class Scenario:
     """The probability that a message is lost."""
 
     latency_s: tuple[float, float] = (0.0003, 0.0015)
+    """The range of a message's latency within a zone. The latency is uniformly distributed."""
     latency_between_s: tuple[float, float] = (0.0005, 0.003)
-    """The uniform range of a message's latency, within a zone and between zones."""
+    """The range of a message's latency between zones."""
 
     deaths: tuple[Death, ...] = ()
     pauses: tuple[Pause, ...] = ()
@@ -95,7 +104,7 @@ class Scenario:
     """
 
     duration_s: float | None = None
-    """The default is `AFTERMATH_S` beyond the end of the last event."""
+    """The length of the run. By default it ends `AFTERMATH_S` after the last event or the rollout."""
 
     seed: int = 1
     end_s: float = field(init=False)

@@ -1,8 +1,9 @@
 """Anti-entropy: repairs lost updates by comparing this replica's state with one member after another.
 
-`compare_with` queues a member whose state probably differs. If the queue is empty, a neighbour or a random member is
-chosen every `sync_s`. A round starts by sending this replica's fingerprint, and `gossip.protocol.comparison` has the
-further steps. The missing state comes back in parts (`gossip.protocol.snapshot_parts`).
+A *round* is one comparison with one member. `compare_with` queues a round with a member whose state probably differs.
+If the queue is empty, a neighbour or a random member is chosen every `sync_s`. A round starts by sending this replica's
+*fingerprint*, a hash of its whole state, and `gossip.protocol.comparison` has the further steps. The missing state
+comes back as a *transfer*, a series of `Part` messages (`gossip.protocol.snapshot_parts`).
 
 A round only pulls. If the responder finds that it is behind too, it queues a round of its own.
 
@@ -33,28 +34,34 @@ else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 ASKED_MAX: Final = 2
+"""The maximum number of this replica's rounds that wait for a response at the same time."""
 SERVED_MAX: Final = 4
+"""The maximum number of members whose rounds and transfers this replica serves at the same time."""
 ANSWER_S: Final = 2.0
 """The timeout for the response to a `Compare`. If the states are equal, there is no response."""
 AGAIN_S: Final = 0.1
-"""The minimum time between two rounds with the same member, unless the first was incomplete. Its result may still be in
-transit, and two replicas that are both behind would otherwise start rounds as fast as the network allows.
+"""The minimum time between two rounds with the same member, unless the first round was incomplete. The first round's
+result may still be in transit. Without this pause, two replicas that are both behind would start rounds as fast as the
+network allows.
 """
 PART_S: Final = 5.0
-"""The timeout for the next part, and for the request for it."""
+"""How long the receiver of a transfer waits for the next part, and the sender for the next `More`."""
 ABANDONED_S: Final = 1.0
-"""A transfer may be restarted if its receiver has requested no further part for this time."""
+"""The time without a `More` after which a new `Pull` from the same member may restart its transfer."""
 CREDIT: Final = 2
-"""The initial window: one part is in transit while the previous one is applied. With a larger window the receiver would
-always find a part waiting, and do no other work.
+"""The initial window, which is the number of parts requested but not yet received. With two, one part is in transit
+while the previous one is applied. With a larger window the receiver would always find a part waiting, and do no other
+work.
 """
 CREDIT_MAX: Final = 12
+"""The largest window, in parts."""
 IDLE_S: Final = 0.015
-"""If the receiver waits this long for a part in every round trip, its window grows by one. With a one-way latency of 10
-ms, 65,536 keys then arrive in 1.1 s instead of 5 s. A busy machine seldom waits this long, and more parts would only
-block its event loop.
+"""The wait for a part that counts as network latency. If the receiver waits this long in every round trip, its window
+grows by one. With a one-way latency of 10 ms, 65,536 keys then arrive in 1.1 s instead of 5 s. A busy machine seldom
+waits this long, so its window stays small and further parts do not block its event loop.
 """
 QUEUE_MAX: Final = 64
+"""The maximum number of members that are queued for a round."""
 
 
 class AntiEntropy:
@@ -66,7 +73,7 @@ class AntiEntropy:
         self.slowdown = 1.0
         """The factor by which the time between rounds is stretched while the node is short of CPU."""
         self.incoming: Incoming | None = None
-        self._credit, self._taken_at, self._parts_since_wait = CREDIT, 0.0, 0
+        self._credit, self._last_part_at, self._parts_since_wait = CREDIT, 0.0, 0
         self._config = state.config
         self._membership = state.membership
         self._sets = state.set
@@ -83,7 +90,7 @@ class AntiEntropy:
     # The requesting side.
 
     def compare_with(self, name: str, at: float) -> None:
-        """Queue a round with a member, to start at the time `at` or soon after."""
+        """Queue a round with a member, to start at about the time `at`. The call is ignored if the queue is full."""
         if len(self._queue) < QUEUE_MAX:
             self._queue[name] = None
         self.sync_at = min(self.sync_at, at)
@@ -119,12 +126,12 @@ class AntiEntropy:
         differing = [number for number, theirs in enumerate(hashes) if theirs != mine[number]]
         if not differing:
             return []
-        # Only the first buckets fit into one round, so start at a random one.
+        # One round may have space for only some of the buckets, so start at a random one.
         start = self._rng.randrange(len(differing))
-        some = self._hash.portion([*differing[start:], *differing[:start]], comparison.LISTED_MAX)
-        self._expect(source, now, whole=len(some) == len(differing))
-        versions = comparison.versions(self._membership, self._sets, self._hash.members(some), now)
-        return [Versions(some, tuple(versions)), *[More()] * (CREDIT - 1)]
+        selected = self._hash.portion([*differing[start:], *differing[:start]], comparison.LISTED_MAX)
+        self._expect(source, now, whole=len(selected) == len(differing))
+        versions = comparison.versions(self._membership, self._sets, self._hash.members(selected), now)
+        return [Versions(selected, tuple(versions)), *[More()] * (CREDIT - 1)]
 
     def refused(self, source: str) -> None:
         """Handle `Busy`: give up the round with this member."""
@@ -145,7 +152,8 @@ class AntiEntropy:
         if cells is None or part.last:
             incoming.abandon()
             self.incoming = None
-            # Compare again if a part was lost, if the transfer was long enough for new changes, or if buckets remain.
+            # Compare again if a part was lost, if the transfer took long enough for new changes to appear, or if this
+            # round left out some of the differing buckets.
             if cells is None or part.number > 1 or (not incoming.whole and part.substantial):
                 self._not_before.pop(source, None)
                 self.compare_with(source, now)
@@ -154,14 +162,14 @@ class AntiEntropy:
         else:
             incoming.expires = now + PART_S
             self._parts_since_wait += 1
-            if now - self._taken_at > IDLE_S:
+            if now - self._last_part_at > IDLE_S:
                 # A wait in every round trip means high latency. Rarer waits mean a busy machine, where a larger window
                 # would not help.
                 if self._parts_since_wait <= self._credit < CREDIT_MAX:
                     self._credit += 1
                     more.append(More())
                 self._parts_since_wait = 0
-        self._taken_at = now
+        self._last_part_at = now
         return None if cells is None else (cells, more)
 
     # The responding side.
@@ -178,31 +186,32 @@ class AntiEntropy:
 
     def asked(self, asker: str, versions: Versions, now: float) -> list[Message]:
         """Handle `Versions`: reply with what the requester lacks, and queue a round if this replica is behind too."""
-        some = self._hash.portion(versions.buckets, comparison.ANSWERED_MAX)
-        members, wanted = self._hash.members(some), frozenset(some)
+        selected = self._hash.portion(versions.buckets, comparison.ANSWERED_MAX)
+        members, wanted = self._hash.members(selected), frozenset(selected)
         theirs = [version for version in versions.versions if comparison.bucket_of(version.owner) in wanted]
         claims, have, behind = comparison.difference(
             self._membership, self._sets, members, theirs, accuser=self._detector.accuser, now=now
         )
-        # A member is never sent its own set. If this replica has a newer version of it, the member was restored from a
-        # snapshot. It learns that from the `Versions` of a round in the other direction.
+        # A member is never sent its own set. If this replica has a newer version of the requester's set, the requester
+        # was restored from a memory snapshot. A round in the other direction shows it that newer version.
         others = [entry for entry in have if entry[0] != asker]
         if behind or len(others) < len(have):
             self.compare_with(asker, now)
         have = others
-        # A requester with a set from an earlier epoch may already have the same keys, so send only the head. If five of
-        # 20 members with 1,000 keys restart during a partition, each node then receives 28 KB instead of 71 KB.
+        # If the requester's copy of a set is from an earlier epoch, the copy may already have the right keys, so send
+        # only the head. If five of 20 members with 1,000 keys restart during a partition, each node then receives 28 KB
+        # instead of 71 KB.
         former = [owner for owner, epoch, _ in have if epoch not in (BOTTOM, self._sets.at(owner)[0])]
         heads = [head for owner in former if (head := self._sets.head(owner)).base_hash][:HEADS_PER_MESSAGE_MAX]
-        shown = {head.owner for head in heads}
-        have = [entry for entry in have if entry[0] not in shown]
+        announced = {head.owner for head in heads}
+        have = [entry for entry in have if entry[0] not in announced]
         return [*([Heads(tuple(heads))] if heads else []), *self._serve(asker, claims, have, now)]
 
     def pulled(self, asker: str, have: Sequence[Standing], now: float) -> list[Message]:
         """Handle `Pull`: reply with the missing deltas in one message, or start a transfer in parts.
 
-        A running transfer is not restarted. Otherwise each new head would restart it, and a large set would never
-        arrive.
+        `have` lists the requester's versions of the sets that it wants. A running transfer is not restarted. The
+        requester pulls again for each new head, so with restarts a large set would never arrive.
         """
         answer = comparison.small_answer(self._sets, have)
         if answer:
@@ -244,7 +253,7 @@ class AntiEntropy:
         """Start a transfer in parts to a member, and return its first part or `Busy`."""
         self._expire(now)
         if asker not in self._served and len(self._served) >= SERVED_MAX:
-            # A member that has received only the buckets may have moved on, so its slot can be reused.
+            # A member that was sent `Buckets` but has not requested a transfer may never do so. Stop serving it.
             idle = next((name for name in self._served if name not in self._outgoing), None)
             if idle is None:
                 return [Busy()]
@@ -253,10 +262,13 @@ class AntiEntropy:
         return self.more(asker, now)
 
     def _expect(self, source: str, now: float, *, whole: bool = True) -> None:
-        """Expect parts from `source`, unless a transfer is running. `whole` means that they cover all differences."""
+        """Expect parts from `source`, unless a transfer is running.
+
+        `whole` is true if the transfer covers all buckets that differ.
+        """
         if self.incoming is None:
             self.incoming = Incoming(source, self._sets, now + PART_S, whole=whole)
-            self._credit, self._taken_at, self._parts_since_wait = CREDIT, now, 0
+            self._credit, self._last_part_at, self._parts_since_wait = CREDIT, now, 0
 
     def _choose(self) -> str | None:
         """Choose a random neighbour or a random live member, with equal probability."""

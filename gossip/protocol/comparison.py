@@ -1,9 +1,9 @@
 """Finds the differences between two replicas for anti-entropy, with a two-level hash tree.
 
-Each live member has a hash of its name, its incarnation and status, and the version of its set. A bucket's hash is the
-XOR of its members' hashes, and the fingerprint is the XOR of all buckets. Updating them costs time only for the members
-that changed. Two replicas find their differences with a fingerprint of 16 bytes, 2 KB of bucket hashes, and about 60
-bytes for each member in a bucket that differs.
+Each live member has a hash of its name, its incarnation and status, and the version of its set. The members are divided
+into 256 *buckets* by name. A bucket's hash is the XOR of its members' hashes, and the *fingerprint* is the XOR of all
+buckets. Updating the tree costs time only for the members that changed. Two replicas find their differences with a
+fingerprint of 16 bytes, 2 KB of bucket hashes, and about 60 bytes for each member in a bucket that differs.
 
 Members that are DOWN or LEFT have no hash and their sets are not compared, because replicas forget them at different
 times. A replica that still lists such a member as live is sent the newer record.
@@ -37,14 +37,19 @@ else:
 
 _BUCKET_MASK: Final = 2 ** (8 * BUCKET_BYTES) - 1
 LISTED_MAX: Final = 512
+"""Roughly the maximum number of members listed in one `Versions`. Listing them takes 2 to 3 ms."""
 ANSWERED_MAX: Final = 1024
-"""Roughly the most members listed in one `Versions`, and the most examined to answer it. Each takes 2 to 3 ms."""
+"""Roughly the maximum number of members examined to respond to one `Versions`, which takes 2 to 3 ms."""
 TOUCHED_MAX: Final = 256
 """The most member hashes recomputed at once, which takes about 1 ms."""
 ANSWER_BYTES_MAX: Final = 64 * 1024
+"""The maximum size of a response to a `Pull` in one message. A larger response is sent in parts."""
 ANSWER_ELEMENTS_MAX: Final = 2048
+"""The number of keys above which a set that is pulled from version 0 is sent in parts."""
 ANSWER_NUMBERS_MAX: Final = 8192
-"""The limits for answering a `Pull` in one message. A larger response, or one from a larger set, is sent in parts."""
+"""The number of keys above which even the changes of a set are sent in parts. Such a delta may have to list the
+sequence number of every key.
+"""
 
 
 class StateHash:
@@ -139,7 +144,10 @@ def bucket_of(name: str) -> int:
 
 
 def versions(membership: Membership, held: ORSet, members: Iterable[Member], now: float) -> list[Version]:
-    """Return this replica's record rank and set version for each of these members that it still gossips about."""
+    """Return a `Version` for each of `members`: the version of its set, and its incarnation and status.
+
+    Members that have been DOWN or LEFT for too long to be gossiped about are left out.
+    """
     return [
         Version(member.name, *held.at(member.name), member.life, member.status)
         for member in members
@@ -156,10 +164,13 @@ def difference(
     accuser: Callable[[Member], str],
     now: float,
 ) -> tuple[list[Claim], list[Standing], bool]:
-    """Compare this replica's `members` with another replica's versions for the same buckets.
+    """Compare this replica's `members` with `theirs`, the other replica's versions for the same buckets.
 
-    Return the records that the other replica lacks, its version of each set in which it is behind, and whether this
-    replica is behind in anything.
+    `accuser` returns the member that first suspected a given member. The result has three items:
+
+    1. The records that the other replica lacks.
+    2. The other replica's version of each set of which this replica has a newer version.
+    3. Whether the other replica has a record or a set version that this replica lacks.
     """
     claims: list[Claim] = []
     have: list[Standing] = []
@@ -188,7 +199,10 @@ def difference(
 
 
 def small_answer(held: ORSet, have: Iterable[Standing]) -> Deltas | None:
-    """Return the deltas that a replica at these versions lacks, or None if they are too large for one message."""
+    """Return the deltas that another replica lacks, or None if they are too large for one message.
+
+    `have` lists that replica's versions of the sets that it wants.
+    """
     deltas: list[Delta] = []
     size = 0
     for owner, epoch, after in {entry[0]: entry for entry in have}.values():

@@ -3,8 +3,9 @@
 For each owner, a replica publishes one delta from the version it had to the version it has, however those changes
 arrived. A duplicate changes nothing and is not forwarded, so updates never circulate.
 
-A delta above `PUBLISHED_BYTES_MAX` is only announced by a head, and each replica that lacks it pulls it once. A new
-epoch is announced in the same way, because a replica with the same keys from the previous epoch needs only the head.
+A delta above `PUBLISHED_BYTES_MAX` is not published. The set's head is published instead, and each replica that lacks
+the delta pulls it once. A new epoch is announced by a head too, because a replica with the same keys from the previous
+epoch needs nothing more.
 
 In a full mesh every member subscribes to the owner, so the owner's deltas are not forwarded. Otherwise eight members
 would send everything eight times. A member that is disconnected from the owner catches up through
@@ -37,10 +38,15 @@ if TYPE_CHECKING:
 PUBLISHED_BYTES_MAX: Final = 8 * 1024
 """The largest delta published for one owner. Every neighbour forwards it, so each byte is received about ten times."""
 BATCH_BYTES_MAX: Final = 64 * 1024
+"""The maximum estimated size of the deltas in one published message."""
 ELEMENTS_MAX: Final = 512
+"""The number of keys above which a whole set is announced by a head, without first building its snapshot."""
 AT_ONCE_MAX: Final = 128
-"""The most records, and the most changed sets, in one publication: 1 to 2 ms of work. The rest waits for the next."""
+"""The maximum number of records, and also of changed sets, in one publication. They take 1 to 2 ms. The rest waits for
+the next publication.
+"""
 REST_SHARE: Final = 0.2
+"""The share of `Config.coalesce_s` to wait after a publication that could not hold all pending updates."""
 
 _Key = TypeVar("_Key")
 _T = TypeVar("_T")
@@ -48,9 +54,12 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True)
 class _Change:
-    """An unpublished change of one set: its earlier version, and the dots removed since, or None if they are unknown.
+    """An unpublished change of one set.
 
-    `entered` means that this replica rebased the set to a new epoch from a head, which other replicas can do too.
+    - `epoch`, `after`: the set's epoch and version before the change.
+    - `removals`: the sequence numbers of the elements removed since, or None if they are unknown.
+    - `entered`: whether this replica moved the set to a new epoch by a head. That head is then published before the
+      delta, so that other replicas can do the same.
     """
 
     epoch: Epoch
@@ -78,7 +87,7 @@ class Dissemination:
         return bool(self._claims)
 
     def pause_s(self, coalesce_s: float) -> float:
-        """Return the delay until the next publication. It is shorter if the last one left updates pending."""
+        """Return the delay until the next publication. The delay is shorter if updates are still pending."""
         return coalesce_s * (REST_SHARE if self.pending else 1)
 
     def claim(self, claim: Claim) -> None:
@@ -88,7 +97,12 @@ class Dissemination:
     def change(
         self, owner: str, before: tuple[Epoch, int], delta: Delta | None = None, *, heard_by_all: bool = False
     ) -> None:
-        """Record that an owner's set has changed from the version `before`, by `delta` if the change was one delta."""
+        """Queue a change of an owner's set for publication.
+
+        - `before` is the set's epoch and version before the change.
+        - `delta` is the delta that was applied, or None if the set changed in another way.
+        - `heard_by_all` means that all members get the delta from its owner, so it need not be forwarded.
+        """
         change = self._changes.get(owner)
         if change is None and heard_by_all:
             return

@@ -1,26 +1,27 @@
 """The failure detector: SWIM's probes and suspicion, with Lifeguard's local health.
 
 **Probes.** Each member receives a heartbeat every second from its neighbours (`gossip.state.overlay`). If a neighbour
-sends nothing for `silence_s` or its connection breaks, it is probed with a ping, and then with ping-reqs through three
-other members. Without an ack after twice `probe_timeout_s`, this node suspects it and gossips the suspicion. As in
-SWIM, a random member is also probed every few seconds, newcomers first. So is one DOWN member, which reconnects the
-sides of a healed partition.
+sends nothing for `silence_s` or its connection breaks, this node probes it with a ping. If no ack arrives, this node
+sends ping-reqs to three *relays*: other members that ping the neighbour on its behalf, and reply with a nack if they
+get no ack either. Without an ack after twice `probe_timeout_s`, this node suspects the neighbour and gossips the
+suspicion. As in SWIM, a random member is also probed every few seconds, newcomers first. One DOWN member is pinged
+periodically too, which reconnects the sides of a healed partition.
 
 **Suspicion.** Every member that learns of a suspicion starts a timeout, within which the suspect must refute
-(`Membership.refute`) or be declared DOWN. Independent confirmations shorten it from `suspicion_max_s` to
-`suspicion_min_s`. Two rules keep a random probe at the start of a stall from shortening the time that the member has.
-The shortened timeout runs from the first confirmation. And a neighbour is suspected only by a probe that started after
-it became unresponsive.
+(`Membership.refute`) or be declared DOWN. Independent confirmations shorten the timeout from `suspicion_max_s` to
+`suspicion_min_s`. A random probe may hit a member at the very start of a stall. Two rules make sure that the member
+still gets its full time. First, the shortened timeout starts at the first confirmation. Second, a neighbour is
+suspected only by a probe that started after the neighbour counted as unresponsive.
 
 **Local health.** The fault may be this node's own. `health` is Lifeguard's local health multiplier, from 0 (healthy) to
-8, and the timeouts before a suspicion are multiplied by `health + 1`. It rises when this process stalls, when this node
-has to refute, and when at least two of the three ping-reqs get no nack. One missing nack is tolerated, because that
-member may have failed too. Each successful probe lowers it.
+8, and the timeouts before a suspicion are multiplied by `health + 1`. The multiplier rises when this process stalls,
+when this node has to refute, and when at least two of the three relays send no nack. One missing nack is tolerated,
+because that relay may have failed too. Each successful probe lowers the multiplier.
 
-A node that receives nothing from any neighbour, or no nack from any of the three, raises the multiplier instead of
-suspecting. It suspects only when the multiplier has reached its maximum. These two rules need at least three
-neighbours, or three members for indirect probes. With fewer, silence does not show that this node is at fault, so it
-suspects without the extra delay.
+A node that receives nothing from any neighbour, or no nack from any of the three relays, raises the multiplier instead
+of suspecting. It suspects only when the multiplier has reached its maximum. These two rules need at least three
+neighbours or three relays. With fewer, silence does not show that this node is at fault, so the node suspects without
+the extra delay.
 
 Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard: local health awareness" (arXiv
 1707.00788).
@@ -54,27 +55,35 @@ CHECK_S: Final = 0.5
 TICK_S_MIN: Final = 0.05
 """The timer's resolution. Work that is due within this time is done in one tick."""
 HELPERS: Final = 3
+"""The number of relays that are sent a ping-req in an indirect probe (SWIM's k)."""
 HELP_SHARE: Final = 0.5
 """The share of the probe timeout after which a relaying member sends its nack. The rest is for the ping-req and the
 nack to travel, over connections that may have to be opened first.
 """
 DRAWN_MAX: Final = 100
-"""The most random members examined to find relays for a ping-req, since most may be DOWN. Neighbours fill the rest."""
+"""The maximum number of random members examined to find relays. The limit matters when most members are DOWN. If too
+few relays are found, neighbours are used.
+"""
 RELAYS_MAX: Final = 64
+"""The maximum number of ping-reqs that this node relays at the same time. Further ones are ignored."""
 CONFIRMATIONS: Final = 3
 """The number of independent confirmations that reduce the suspicion timeout to its minimum (Lifeguard's K)."""
 ROUND_S: Final = 5.0
 """How often a random member is probed."""
 EXAMINED_MAX: Final = 1000
-"""The most members examined to find one to probe, since most may be DOWN. This takes 1 ms."""
+"""The maximum number of members examined to find one to probe, which takes 1 ms. The limit matters when most members
+are DOWN.
+"""
 REVIVAL_S: Final = 10.0
+"""How often this node pings one random DOWN member, to find out whether a partition has healed."""
 REVIVERS_MIN: Final = 10
-"""How often a DOWN member is pinged. With fewer than `REVIVERS_MIN` live members, each pings more often."""
+"""The number of live members below which `REVIVAL_S` is shortened in proportion, because few nodes send these pings."""
 HEALTH_WORST: Final = 8
+"""The maximum of the local health multiplier."""
 UNREACHABLE_S: Final = 30.0
-"""The time after its last refutation during which a member that can send but not receive is not probed again
-(`Membership.unreachable`). It is short enough that the member stays ranked last, and that its failure is detected.
-Without this pause, five such members in a cluster of 40 triple the traffic.
+"""How long after its last refutation an unreachable member is not probed. An unreachable member can send but not
+receive (`Membership.unreachable`). The pause is short enough that the member stays ranked last, and that its failure is
+still detected. Without the pause, five such members in a cluster of 40 triple the traffic.
 """
 DEGRADE_S: Final = 1.0
 """How often a node that receives no heartbeats raises its health multiplier."""
@@ -84,7 +93,7 @@ ISOLATION_NEIGHBOURS_MIN: Final = 3
 
 @dataclass(slots=True)
 class _Probe:
-    """A running probe. `due` is the end of its current phase, direct or indirect."""
+    """A running probe. `due` is the end of its current phase, direct or indirect. `helpers` names the relays."""
 
     number: int
     started: float
@@ -96,7 +105,14 @@ class _Probe:
 
 @dataclass(slots=True)
 class _Suspicion:
-    """A suspicion of one incarnation of a member, and the members that raised it independently."""
+    """A suspicion of one incarnation of a member.
+
+    - `life`: the suspected incarnation.
+    - `started`: when this replica learned of the suspicion.
+    - `confirmed`: when it learned of the first confirmation, or infinity.
+    - `expires`: when the member will be declared DOWN.
+    - `accusers`: the members that raised the suspicion independently.
+    """
 
     life: tuple[Epoch, int]
     started: float
@@ -107,7 +123,7 @@ class _Suspicion:
 
 @dataclass(slots=True)
 class _Relay:
-    """A ping sent for a ping-req, with the requester and its probe number."""
+    """A ping that this node sent as a relay. `number` is the requester's probe number, and `due` the time to nack."""
 
     requester: Member
     number: int
@@ -117,8 +133,10 @@ class _Relay:
 class FailureDetector:
     """The failure detector of one replica.
 
-    The replica drains `sends`, the messages to send, and `claims`, the new SUSPECT and DOWN records. `check_at` is the
-    time of the next check for missing heartbeats.
+    - `sends`: the messages to send. The replica empties this list.
+    - `claims`: the new SUSPECT and DOWN records. The replica empties this list.
+    - `deadline`: the time at which `tick` has work to do.
+    - `check_at`: the time of the next check for missing heartbeats.
     """
 
     def __init__(self, config: Config, membership: Membership, rng: random.Random) -> None:
@@ -162,8 +180,9 @@ class FailureDetector:
         self._newcomers[name] = None
 
     def learned(self, claim: Claim, now: float) -> bool:
-        """Update the suspicions from a received record. Return whether it is a new suspicion or confirmation to
-        gossip.
+        """Update the suspicions from a received record.
+
+        Return True if the record is a new suspicion or a new confirmation, which the caller must gossip.
         """
         member = claim.member
         if member.status is not Status.SUSPECT:
@@ -306,13 +325,17 @@ class FailureDetector:
             self._probe(name, now)
 
     def _probe(self, name: str, now: float) -> bool:
-        """Start a probe. Return False if the member is unknown or DOWN, or if another probe would show nothing new."""
+        """Start a probe, and return whether one was started.
+
+        None is started if the member is unknown, DOWN or LEFT, is already being probed or suspected by this node, or is
+        within `UNREACHABLE_S`.
+        """
         suspicion = self._suspicions.get(name)
         suspected = suspicion is not None and self._membership.me.name in suspicion.accusers
         other = self._membership.others.get(name)
         if other is None or other.member.status >= Status.DOWN or name in self._probes or suspected:
             return False
-        # A broken connection was working before, so it is probed even for a member that was unreachable.
+        # A connection that broke was working before, which is new evidence. Then even an unreachable member is probed.
         if (
             not other.disconnected
             and self._membership.unreachable(other, now)
@@ -384,7 +407,8 @@ class FailureDetector:
     def _expiry(self, suspicion: _Suspicion) -> float:
         """Return when a suspicion expires, by Lifeguard's formula.
 
-        The result never moves later. New members raise the number of possible confirmations, but must not extend it.
+        The result is never later than the current expiry. New members raise the number of possible confirmations, which
+        would otherwise extend the timeout.
         """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
         # Suspects and the first accuser cannot confirm. This node's own suspicion counts like any other.

@@ -1,14 +1,16 @@
 """Tracks the set versions that are known to exist but have not arrived, and decides whom to pull them from.
 
-A missing delta is usually in transit, so the first pull is delayed briefly. It goes to the member that revealed the
-gap, which must have the data. Retries go to the owner. After a few pulls the gap is left to anti-entropy. If a member
-replies `Busy`, the next member that revealed the gap is asked, so a large set spreads through the replicas that already
-have it.
+Such a missing version is a *gap*. A member *reveals* a gap by sending a head or a delta that is ahead of this replica.
 
-Deltas that arrive out of order are not buffered. The response to the pull contains them again, which is as fast and as
-cheap, even on networks that reorder or lose messages.
+A missing delta is usually in transit, so the first pull is delayed briefly. That pull goes to the member that revealed
+the gap, which must have the data. Retries go to the owner. After a few pulls the gap is left to anti-entropy. If a
+member replies `Busy`, the next member that revealed the gap is asked, so a large set spreads through the replicas that
+already have it.
 
-`Gaps.check` states the invariant.
+Deltas that arrive out of order are not buffered, because the response to the pull contains them again. Pulling is as
+fast and as cheap as buffering, even on networks that reorder or lose messages.
+
+Invariant: every gap is in the set of a known member.
 """
 
 from __future__ import annotations
@@ -25,20 +27,28 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Standing
 
 PULL_DELAY_S: Final = 0.02
-"""The time that a missing delta gets to arrive before it is pulled. A random delay of up to the same is added."""
+"""The time that a missing delta gets to arrive before it is pulled. Jitter makes it up to twice as long."""
 PULL_RETRY_S: Final = 1.0
+"""The time after which a pull is repeated if the gap is still open."""
 PULLS_MAX: Final = 3
+"""The number of pulls after which a gap is left to anti-entropy."""
 OTHERS_MAX: Final = 8
+"""The maximum number of alternative sources that are remembered for one gap."""
 WHOLE_RETRY_S: Final = 0.1
+"""How long the pull of a whole set is postponed each time that another transfer is still arriving."""
 
 
 @dataclass(slots=True)
 class _Gap:
     """A missing version of one owner's set.
 
-    `source` revealed it, and `others` revealed it later. `due` is the time of the next pull, and `since` is when the
-    gap was found. `whole` means that a snapshot is needed, because the delta is too long to apply at once. `asked` is
-    the member whose response is awaited, or "" if it was busy.
+    - `source`: the member to pull from first, which revealed the gap.
+    - `due`: the time of the next pull.
+    - `since`: when the gap was found.
+    - `whole`: whether a snapshot is needed, because the delta is too long to apply at once.
+    - `pulls`: the number of pulls that count towards `PULLS_MAX`.
+    - `asked`: the member whose response is awaited. It is "" before the first pull, and after a `Busy`.
+    - `others`: further members that revealed the gap.
     """
 
     epoch: Epoch
@@ -60,8 +70,9 @@ class Gaps:
         self._gaps: dict[str, _Gap] = {}
 
     def want(self, owner: str, epoch: Epoch, version: int, source: str, now: float, *, whole: bool = False) -> None:
-        """Record that `source` has a version that this replica lacks. `whole` requests a snapshot instead of a
-        delta.
+        """Record that the member `source` has a version of an owner's set that this replica lacks.
+
+        If `whole` is true, a snapshot is pulled instead of a delta.
         """
         want = self._gaps.get(owner)
         if want is None:
@@ -91,8 +102,9 @@ class Gaps:
     ) -> dict[str, list[Standing]]:
         """Return the pulls to send now, by member, and drop the gaps that are filled or were pulled too often.
 
-        While a transfer in parts is `receiving`, pulls of whole sets wait. Only one transfer runs at a time, and it may
-        contain them.
+        `held` is this replica's OR-set, and `members` has the names of the known members. `receiving` is true while a
+        transfer in parts is arriving. Pulls of whole sets then wait, because only one transfer runs at a time, and the
+        running one may contain those sets.
         """
         asked: dict[str, list[Standing]] = {}
         for owner, want in list(self._gaps.items()):
@@ -117,7 +129,7 @@ class Gaps:
         return len(self._gaps), max((now - want.since for want in self._gaps.values()), default=0.0)
 
     def delay_s(self) -> float:
-        """Return a randomized delay for a message that may still be in transit."""
+        """Return a randomized time to wait for a message that may still be in transit."""
         return PULL_DELAY_S * self._rng.uniform(1, 2)
 
     def _ask_another(self, want: _Gap, now: float) -> None:

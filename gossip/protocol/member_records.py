@@ -1,16 +1,18 @@
 """Merges received member records, and refutes false records of this node.
 
-A record that is new to this replica is forwarded once. A sender whose own record is outdated is sent the newer one. It
-then refutes by raising its incarnation, and sends that to all subscribers and to the member that informed it. A
-refutation does not resend any keys.
+A record that is new to this replica is forwarded once. If this replica has a newer record of a message's sender than
+the sender itself, it sends that record to the sender as a *correction*. The sender then refutes by raising its
+incarnation. It sends the raised record to all its subscribers, and to the member that corrected it. A refutation does
+not resend any keys.
 
 **Duplicate names.** A record of this node's name with a higher epoch is either from an earlier run whose epoch file was
-lost, or from another node with the same name. If the record has another address, that address is pinged. If it
-responds, this node stops with `Conflict`. Otherwise this node moves to a higher epoch.
+lost, or from another node with the same name. If the record has another address, that address is pinged. If a node
+responds there, this node stops with `Conflict`. Otherwise this node moves to a higher epoch.
 
-**Restored snapshots.** A virtual machine that is restored with its memory continues an epoch of which other replicas
-have seen more, so it would reuse sequence numbers for different changes. It detects that when a member has a higher
-version of its set, or reports a different audit hash for the same version. It then moves to a higher epoch too.
+**Restored snapshots.** A virtual machine that is restored with its memory goes back to an earlier version of its set,
+within the same epoch. Other replicas have seen later versions, so the node would reuse sequence numbers for different
+changes. The node detects this when a member has a higher version of its set, or when members report a different audit
+hash (a hash of the keys) for the same version. The node then moves to a higher epoch too.
 """
 
 from __future__ import annotations
@@ -36,14 +38,16 @@ else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 CORRECTION_S: Final = 1.0
-"""The minimum time between two corrections sent to a member. One more is allowed if the member has moved."""
+"""The minimum time between two corrections sent to a member. One more is allowed if the member has a new address or
+key.
+"""
 DUPLICATE_PING_S: Final = 1.0
 """How long another node with this node's name has to respond to the ping."""
 FORGOTTEN_MAX: Final = 250
 """The most members forgotten in one step, which takes 1 ms."""
 DISPUTED_MIN: Final = 2
-"""The number of members that must dispute this node's set at its current version before it starts a new epoch. A single
-member may be at fault itself, and if it is the only neighbour, its own repair is enough.
+"""The number of members that must report a different audit hash for this node's set before this node starts a new
+epoch. A single member may be at fault itself. If it is the only neighbour, it is enough that it pulls the set again.
 """
 RENEWAL_S: Final = 1.0
 """The minimum time between new epochs, so that two nodes with the same name and address do not outbid each other."""
@@ -52,8 +56,12 @@ RENEWAL_S: Final = 1.0
 class MemberRecords:
     """Applies received messages and records to the membership of one replica.
 
-    The replica acts on four outputs and clears them. `sends` are messages to send, and `moved` are neighbours to
-    resubscribe to. `successor` is a new epoch that this node must enter. `rival` is a running node with the same name.
+    The replica acts on these four attributes:
+
+    - `sends`: the messages to send.
+    - `moved`: neighbours with a new epoch, address or key, whose subscriptions must be reopened.
+    - `successor`: a new epoch that this node must enter, or None.
+    - `rival`: another running node with this node's name, or None.
     """
 
     def __init__(self, state: State, content: OwnerSets, detector: FailureDetector, exchange: AntiEntropy) -> None:
@@ -91,7 +99,8 @@ class MemberRecords:
         if other is None or other.member.epoch < sender.epoch:
             return True
         if isinstance(message, Members) and other.member.status is Status.LEFT:
-            # A node that was restored from a snapshot and cannot connect to this one may send nothing but this.
+            # The sender's new record may be among these claims. A node that was restored from a memory snapshot, and
+            # that cannot connect to this node, may send it in no other message.
             record = next((claim.member for claim in message.claims if claim.member.name == sender.name), None)
             if record is not None:
                 self.learn(Claim(record), now)
@@ -122,7 +131,8 @@ class MemberRecords:
     def learn(self, claim: Claim, now: float, *, source: str = "", witnessed: bool = False) -> None:
         """Merge a record, and gossip it if it is new.
 
-        `source` is the member that relayed it. `witnessed` means that this replica's own failure detector produced it.
+        `source` is the member that sent the record. `witnessed` is true if this replica's own failure detector produced
+        the record.
         """
         member = claim.member
         if member.name == self._membership.me.name:
@@ -160,7 +170,10 @@ class MemberRecords:
         return Members(tuple(Claim(member) for member in members if member.name != joiner.name))
 
     def meet_namesake(self, sender: Sender, message: Message, now: float) -> list[Ack]:
-        """Handle a message with this node's name, from this node itself as its own seed or from a duplicate."""
+        """Handle a message whose sender has this node's name, and return the replies.
+
+        The sender is either this node itself, because it is one of its own seeds, or another node with the same name.
+        """
         if sender.epoch == self._membership.me.epoch:
             return []
         self._counters.dropped["own_name"] += 1
@@ -173,9 +186,10 @@ class MemberRecords:
         return [Ack(self._membership.me, message.number)]
 
     def shown(self, by: str, epoch: Epoch, version: int, *, disputed: bool = False) -> None:
-        """Check a member's version of this node's own set, and start a new epoch if it shows a forked history.
+        """Check the version of this node's own set that the member `by` has, and start a new epoch if necessary.
 
-        `disputed` means that the member found a different audit hash at this version.
+        A new epoch is necessary if the member is ahead of this node, or if `DISPUTED_MIN` members dispute the set.
+        `disputed` is true if the member found a different audit hash at this version.
         """
         own, at = self._sets.at(self._membership.me.name)
         if epoch != own or self.successor is not None:
@@ -186,7 +200,10 @@ class MemberRecords:
             self._choose_next_epoch(own)
 
     def estranged(self, now: float) -> bool:
-        """Return whether this node was isolated long enough to know members that all others forgot (R3)."""
+        """Return whether this node has received nothing for half of `forget_s`.
+
+        It may then know members that all others have forgotten (rule R3 in `gossip.state.membership`).
+        """
         return now - self._last_message_at > self._config.forget_s / 2
 
     @property
@@ -223,9 +240,13 @@ class MemberRecords:
         self._hash.touch(name)
 
     def _correct(self, to: Member, record: Member, now: float) -> None:
-        """Send a member the newer record of itself. A DOWN member may be across a partition, so compare states too."""
+        """Send a member this replica's newer `record` of it, at the address in `to`.
+
+        A DOWN member may have been on the other side of a partition, so anti-entropy with it is queued too.
+        """
         other = self._membership.others[record.name]
-        # A correction sent to its former address or key did not arrive, and must not delay this one.
+        # Corrections to another address or key have their own rate limit. An earlier correction to the member's former
+        # address did not arrive, and must not delay this one.
         if (to.endpoints, to.server_key) != (record.endpoints, record.server_key):
             if now < other.corrected_elsewhere_at + CORRECTION_S:
                 return

@@ -58,7 +58,7 @@ class SaveEpoch:
 
 @dataclass(frozen=True, slots=True)
 class SaveKeys:
-    """Try to store this node's keys, which are what the other replicas hold at the end of this epoch."""
+    """Try to store the keys with which this node ends the epoch `counter`. The other replicas hold the same keys."""
 
     counter: int
     keys: tuple[bytes, ...]

@@ -1,8 +1,9 @@
 """Applies received deltas and heads to this replica's copies of the other members' sets.
 
-A delta that continues the local version is merged and forwarded. Any other delta reveals a gap, which is pulled
-(`gossip.protocol.gaps`). A head carries only a version. That is enough if the owner restarted with the same keys, and
-otherwise it reveals a gap too.
+A delta that continues the local version is merged and forwarded. A delta that starts at a later version reveals a gap,
+which is pulled (`gossip.protocol.gaps`). A head carries a version but no keys. If the owner restarted with the same
+keys, the head is enough to *rebase* the local copy, which means to move it to the new epoch. Any other head that is
+ahead of the local copy reveals a gap too.
 
 A set is never accepted for an epoch above that of its owner's record. An owner that lost its epoch file learns its
 earlier epochs from the records, and could otherwise choose an epoch below that of a replicated set.
@@ -31,13 +32,18 @@ else:
 
 
 LATER_MAX: Final = 16
+"""The maximum number of deltas that are kept for a set while it is being rebased. Further ones are dropped."""
 
 
 @dataclass(slots=True)
 class _Rebase:
     """A running move of a set to a new epoch.
 
-    It has the head and its sender, the version before the move, the remaining steps, and the deltas received since.
+    - `head`: the head that announced the new epoch.
+    - `source`: the member that sent the head.
+    - `before`: the set's epoch and version before the move.
+    - `steps`: the remaining work, from `ORSet.rebase`.
+    - `later`: deltas that arrived during the move, to be applied after it.
     """
 
     head: Head
@@ -50,8 +56,8 @@ class _Rebase:
 class OwnerSets:
     """Replicates the other members' sets.
 
-    `disputes` lists the sets whose audit hash contradicted their owner, with the version. The replica reports them to
-    the owners.
+    `disputes` lists the owner, epoch and version of each local copy whose audit hash (a hash of its keys) differed from
+    the owner's. The replica reports each dispute to the owner.
     """
 
     def __init__(self, state: State) -> None:
@@ -67,7 +73,7 @@ class OwnerSets:
         """The running checks of whether an owner's new epoch starts with the keys that this replica already has."""
 
     def consider(self, head: Head, source: str, now: float) -> None:
-        """Handle a head from `source`: rebase the set to a new epoch, audit it, or pull what is missing."""
+        """Handle a head from `source`: rebase the set to a new epoch, check its audit hash, or pull what is missing."""
         owner = head.owner
         if not self._accepts(owner, head.epoch) or owner in self._rebases:
             return
@@ -102,7 +108,8 @@ class OwnerSets:
         owner = head.owner
         at = self._sets.at(owner)
         if (head.epoch, head.version) == at:
-            # Only a mismatch with the owner itself justifies dropping a cell.
+            # Drop the cell only if the owner itself sent the different hash. Another member's copy may be the wrong
+            # one.
             if source == owner and head.audit != self._sets.audit(owner):
                 self.disputes.append((owner, *at))
                 self._repair(owner, head.epoch, head.version, owner, now)

@@ -62,31 +62,39 @@ else:
 REVISE_S: Final = 0.5
 """How often the visibility of members is re-evaluated."""
 PAUSE_S: Final = 0.5
-"""A tick that is later than this means that this process was paused, so missing heartbeats are not the senders'
-fault.
+"""The delay of a tick above which this process is assumed to have been paused. The failure detector's timeouts are then
+extended, because the missing heartbeats are not the senders' fault.
 """
 LATE_S: Final = 0.02
-SLOWDOWN_MAX: Final = 10.0
-"""A node whose ticks are usually n times `LATE_S` late is short of CPU. It publishes deltas and runs anti-entropy n
-times less often, up to this limit. In a rollout all nodes add keys, and each publication is work for eight others.
+"""The average delay of ticks above which a node counts as short of CPU. If the ticks are n times this late, the node
+publishes deltas and runs anti-entropy n times less often. This helps in a rollout, where all nodes add keys and each
+publication is work for eight other nodes.
 """
+SLOWDOWN_MAX: Final = 10.0
+"""The largest factor by which a node that is short of CPU slows down (see `LATE_S`)."""
 JOINING_S: Final = 10.0
-"""For this time after its start, a node does not forward the sets that it receives in parts, because the other members
-already have them. Joining then takes a sixth less time on its event loop (`python -m tests.benchmark.gossip_join`).
+"""The time after its start during which a node does not forward the sets that it receives in parts. The other members
+already have those sets. Joining then takes a sixth less time on the node's event loop (`python -m
+tests.benchmark.gossip_join`).
 """
 
 AWAITED_KEYS: Final = 8192
-"""Sets of at least this size are announced anyway, so that other joining nodes can pull them from this one. If 100
-nodes join one with 65,536 keys, at 10 ms one way, the last has them after 5.4 s instead of 9.6 s.
+"""The number of keys from which a set is announced even during `JOINING_S`, so that other joining nodes can pull it
+from this node. If 100 nodes join a node with 65,536 keys, with a one-way latency of 10 ms, the last of them has the
+keys after 5.4 s instead of 9.6 s.
 """
 
 
 class Replica:
     """The state and the protocol of one node.
 
-    `counter` is the last stored epoch counter, or 0. Keys added before `start` form the base of the epoch, so a node
-    that restarts with the same keys need not send them again. `former` are the keys with which the previous epoch ended
-    (`SaveKeys`). With them, only the changes since then are sent.
+    Keys that are added before `start` are the initial keys of the epoch, called its *base*. A node that restarts with
+    the same keys need not send them again.
+
+    - `counter` is the last stored epoch counter, or 0.
+    - `group_of` maps a key to its group in the index, or to None.
+    - `former` lists the keys with which the previous epoch ended (`SaveKeys`). If it is given, only the changes since
+      then are sent.
     """
 
     def __init__(
@@ -175,7 +183,7 @@ class Replica:
         return self.sender(), Join(self.me)
 
     def leave(self, now: float) -> list[Output]:
-        """Publish a LEFT record, unless the replica has already stopped. It does nothing after this call."""
+        """Publish a LEFT record, unless the replica has already stopped. The replica sends nothing after this call."""
         if not self._running:
             return []
         while self._owner_sets.dissemination.pending:
@@ -215,7 +223,8 @@ class Replica:
         elif self._records.meet(sender, message, now):
             self._handle(sender, message, now)
         elif isinstance(message, Join):
-            # The sender lost its epoch file, and may be reachable only by a reply.
+            # The sender lost its epoch file, and joins with an old epoch. Send it the newer record as a reply, because
+            # it may not be reachable at the address in that record.
             self._reply([Members((Claim(self.membership.others[sender.name].member),))])
         return self._take(now)
 
@@ -410,7 +419,11 @@ class Replica:
         self._flush_at, self._hold_s = now + pause_s, (self._anti_entropy.slowdown - 1) * pause_s
 
     def _publish_at(self) -> float:
-        """Return when to publish next. Lack of CPU delays only deltas, because a late refutation would be fatal."""
+        """Return when to publish next.
+
+        A node that is short of CPU delays its deltas. It does not delay records, because a late refutation would get a
+        member declared DOWN.
+        """
         dissemination = self._owner_sets.dissemination
         if not dissemination.pending:
             return inf
@@ -436,7 +449,7 @@ class Replica:
         return Sender(self.me.name, self.me.epoch, 0, self._links.protocol)
 
     def _take(self, now: float) -> list[Output]:
-        """Collect the outputs of all parts, and return them."""
+        """Collect the outputs of all components, and return them."""
         if self._running:
             self._settle(now)
         outputs, self._outputs = self._outputs, []
@@ -450,7 +463,7 @@ class Replica:
         self.membership.changed.clear()
 
     def _settle(self, now: float) -> None:
-        """Act on the results of the parts, and collect their messages."""
+        """Act on the results of the components, such as the failure detector, and collect their messages."""
         claims, self._detector.claims = self._detector.claims, []
         for claim in claims:
             self.counters.suspicions += claim.member.status is Status.SUSPECT

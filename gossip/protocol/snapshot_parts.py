@@ -1,9 +1,13 @@
-"""Transfers the state that a replica lacks in small parts: records, deltas and snapshots.
+"""Transfers the records, deltas and snapshots that a replica lacks, as a series of small `Part` messages.
 
-Members mostly hold the same keys, so a transfer sends each key once and then refers to it by number. A million pairs
-over 20,000 keys take about 4 MB instead of 36 MB. Building or applying a part takes at most a few milliseconds, and the
-receiver requests each part with `More`, so neither event loop is blocked for longer. A snapshot that spans several
-parts is collected in a staged cell, and becomes visible when it is complete.
+Members mostly hold the same keys, so a transfer sends each key once and then refers to it by number. A million (key,
+holder) pairs over 20,000 keys take about 4 MB instead of 36 MB. Building or applying a part takes at most a few
+milliseconds, and the receiver requests each part with `More`, so neither event loop is blocked for longer.
+
+A snapshot is sent as one or more `Piece`s. The receiver collects them in a *staged* cell, which queries do not see
+until it is complete.
+
+The size of a part is measured in units of *work*. One unit is the time to process one key of a snapshot.
 """
 
 from __future__ import annotations
@@ -23,18 +27,26 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Standing
 
 PART_WORK_MAX: Final = 128
-"""The work in one part, about 0.3 ms on each side. Other tasks on the event loop wait for one or two parts."""
+"""The maximum work in one part, about 0.3 ms on each side. Other tasks on the event loop have to wait for one or two
+parts. A part with a single delta may be larger (`DELTA_WORK_MAX`).
+"""
 DELTA_WORK_MAX: Final = 1024
-"""The limit for a delta, which cannot be split. It may take 2 to 3 ms, because the alternative is a whole snapshot: 400
-changes among 5,000 keys cost 16 KB instead of 190 KB.
+"""The maximum work of one delta, which cannot be split across parts. A larger delta is replaced by a snapshot. The
+limit allows 2 to 3 ms because snapshots are much larger: 400 changes among 5,000 keys take 16 KB as a delta, and 190 KB
+as a snapshot.
 """
 CLAIM_WORK: Final = 8
+"""The work of one member record."""
 DELTA_WORK: Final = 4
+"""The work of one delta, without its contents."""
 PIECE_WORK: Final = 4
-"""The work for each of these items, where one pair of a snapshot is 1."""
+"""The work of one piece of a snapshot, without its keys."""
 LIVE_PER_WORK: Final = 8
+"""The number of a delta's live or removed sequence numbers that make one unit of work."""
 PIECE_PAIRS_MAX: Final = PART_WORK_MAX - PIECE_WORK
+"""The maximum number of keys in one piece, so that the piece fits into one part."""
 KEYS_PER_TRANSFER_MAX: Final = 1 << 24
+"""The maximum number of distinct keys that a receiver accepts in one transfer."""
 
 
 @dataclass(slots=True)
@@ -62,10 +74,13 @@ class _Run:
 
 
 class Outgoing:
-    """The sending side of a transfer: `claims`, and what a replica at the versions `have` lacks.
+    """The sending side of a transfer.
 
-    Parts are built on demand, and each set is read when the transfer reaches it. Dropping this object ends the transfer
-    and unpins the keys that it had yet to send.
+    `held` is this replica's OR-set, and `claims` are the records to send. `have` lists the receiver's versions of the
+    sets that it needs.
+
+    Parts are built on demand, and each set is read when the transfer reaches it. Dropping this object ends the
+    transfer, and lets the index free removed keys that the transfer still had to send (`Index.pinned`).
     """
 
     def __init__(self, held: ORSet, claims: Sequence[Claim], have: Sequence[Standing]) -> None:
@@ -135,9 +150,10 @@ def _piece(run: _Run, numbers: dict[bytes, int], fresh: list[bytes]) -> Piece:
 
 
 class Incoming:
-    """The receiving side of a transfer.
+    """The receiving side of a transfer from the member `source`.
 
-    It is abandoned at `expires` unless another part arrives. `whole` means that it covers all differences.
+    `expires` is the time at which the transfer is abandoned, unless another part arrives. `whole` is false if the
+    anti-entropy round left some differences for a later transfer.
     """
 
     def __init__(self, source: str, held: ORSet, expires: float, *, whole: bool = True) -> None:

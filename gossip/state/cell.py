@@ -1,10 +1,13 @@
 """Stores one replica's copy of one owner's set, called a cell, as parallel arrays.
 
-Each element is also in the inverted index (`gossip.state.index`) under the cell's slot, and a cell updates both. This
-module also computes the base of an epoch, which is the sorted list of the keys that the epoch starts with.
+An *element* is a key with the sequence number of the operation that added it. A cell stores the key's id in the
+inverted index (`gossip.state.index`), which the code calls an *identity*. The index lists the cell as a holder of the
+key, under a number called the cell's *slot*. A cell keeps its arrays and the index consistent.
+
+This module also computes the *base* of an epoch, which is the sorted list of the keys that the epoch starts with.
 
 Invariants: sequence numbers ascend and lie between 1 and `version`, keys are distinct, and `audit` is the XOR of the
-keys' audit hashes.
+keys' hashes (`audit_of`).
 """
 
 from __future__ import annotations
@@ -26,11 +29,15 @@ if TYPE_CHECKING:
 
 BASE_HASH_BYTES: Final = 16
 KEY_BYTES_MAX: Final = 1024
+"""The maximum length of a key."""
 SORTED_KEYS: Final = 2048
+"""The number of keys that `Cell.in_order` sorts in one step of about 1 ms."""
 NUMBERED_KEYS: Final = 1024
-"""The number of keys sorted, or merged and numbered, in one step of about 1 ms."""
+"""The number of sorted keys that are merged and given sequence numbers in one step of about 1 ms."""
 CHANGED_MAX: Final = 1024
-"""The most elements that one call removes, or copies if most are removed. This takes a few milliseconds."""
+"""The maximum number of elements that one delta may remove from a cell, or copy into a new cell. That many take a few
+milliseconds.
+"""
 _T = TypeVar("_T")
 _LENGTHS: Final = [length.to_bytes(2) for length in range(KEY_BYTES_MAX + 1)]
 
@@ -66,7 +73,7 @@ class Cell:
         return len(identities) == len(keys)
 
     def find(self, sequences: Iterable[int]) -> list[int]:
-        """Return the positions of those ascending sequence numbers that are present."""
+        """Return the array position of each of `sequences` that the cell contains. `sequences` must ascend."""
         held, positions, position = self.sequences, [], 0
         for sequence in sequences:
             position = bisect_left(held, sequence, position)
@@ -77,7 +84,10 @@ class Cell:
         return positions
 
     def displaced(self, after: int, live: int) -> int:
-        """Return the work to keep only `live` of the elements up to `after`: the smaller of kept and removed."""
+        """Return how many elements a `LiveSet` delta would have to remove or copy, whichever is fewer.
+
+        `live` is the number of elements that remain among those with sequence numbers up to `after`.
+        """
         return min(live, bisect_right(self.sequences, after) - live)
 
     def delete(self, positions: Sequence[int]) -> None:
@@ -92,7 +102,8 @@ class Cell:
     def only(self, positions: Sequence[int]) -> Cell:
         """Return a cell with only the elements at these ascending positions.
 
-        It is this cell if at least half of them remain. Otherwise it is a new cell, which is cheaper.
+        If at least half of the elements remain, the others are deleted and this cell is returned. Otherwise the
+        remaining elements are copied into a new cell, which is cheaper, and the caller must dispose of this cell.
         """
         if 2 * len(positions) >= len(self.sequences):
             ends = pairwise((-1, *positions, len(self.sequences)))

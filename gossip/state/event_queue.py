@@ -1,8 +1,9 @@
 """Turns changes of the membership into events for one consumer, in bounded memory.
 
-The queue keeps the member list that the consumer will have after all queued events. An event is the difference between
-that list and the membership. When the queue is full it only counts changes. Once the consumer has emptied it, it queues
-`Missed` and the differences for all members, which is also how it produces the initial events.
+The queue keeps a *view*: the member list that the consumer will have after all queued events. An event is a difference
+between the view and the membership. When the queue is full, it only counts further changes. Once the consumer has
+emptied the queue, the consumer gets `Missed`, and then the differences for all members. The initial events are produced
+in the same way, from an empty view.
 
 Invariant: when `pop` returns None, applying all events so far gives exactly the visible members.
 """
@@ -28,7 +29,8 @@ EVENTS_MAX: Final = 1024
 class EventQueue:
     """The events for one consumer. Call `record` with the names of all members whose record or visibility changed.
 
-    About `limit` events wait, in addition to up to two for each member at the start and after `Missed`.
+    The queue holds about `limit` events. The initial events and those that follow `Missed` do not count towards the
+    limit. There are up to two of those for each member.
     """
 
     def __init__(self, membership: Membership, limit: int = EVENTS_MAX) -> None:

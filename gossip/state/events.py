@@ -31,7 +31,7 @@ class Joined(MemberEvent):
 
 @dataclass(frozen=True, slots=True)
 class Updated(MemberEvent):
-    """The member's record changed, but not its rank. For example, it restarted, or went from SUSPECT to DOWN."""
+    """The member's record changed, but not its visibility. For example, it restarted, or went from SUSPECT to DOWN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +59,10 @@ class Left(MemberEvent):
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """The consumer fell behind, and this many `changes` of members were not queued.
+    """The consumer fell behind. `changes` is the number of changes of members that were not queued.
 
-    The events that follow give their net effect, so a consumer that applies all events still has the right member list.
+    The events that follow give the net effect of those changes, so a consumer that applies all events still has the
+    right member list.
     """
 
     changes: int

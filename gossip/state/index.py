@@ -1,11 +1,11 @@
-"""The inverted index from a key to its holders, compact enough for a million pairs.
+"""The inverted index from a key to its holders, compact enough for a million (key, holder) pairs.
 
-The index is derived from the replicated sets (`gossip.state.or_set`). It identifies a holder by a *slot*, a small
-integer that is reused after its cell is dropped. Each key is stored once, and referred to elsewhere by its *id*.
+The index is derived from the replicated sets (`gossip.state.or_set`). It identifies a holder's cell by a *slot*, a
+small integer that is reused after the cell is dropped. Each key is stored once, and referred to elsewhere by its *id*,
+which the code calls an *identity*. The application can assign keys to *groups*, to list related keys quickly.
 
-A (key, holder) pair takes about 4 bytes here and 8 in the holder's cell, together `PAIR_BYTES`. A distinct key takes
-about 180 bytes (`KEY_BYTES`), mostly for CPython's bytes object and dictionary entry. Each key's audit hash is cached,
-because hashing would be most of the cost of adding a holder.
+Each key's *audit hash* (`audit_of`), with which replicas check their copies of a set, is cached here. Computing it
+would otherwise be most of the cost of adding a holder.
 
 Invariants: a key's slots are distinct and ascending, every key has a holder, and a free id has no key.
 """
@@ -25,9 +25,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
 SLOTS_MAX: Final = 1 << 16
-"""Slots are unsigned 16-bit numbers. That is far more than `gossip.state.membership.MEMBERS_MAX`."""
+"""The maximum number of slots, which are unsigned 16-bit numbers. It is far above the limit for members."""
 PAIR_BYTES: Final = 12
+"""The approximate memory of one (key, holder) pair: 4 bytes in the index and 8 in the holder's cell."""
 KEY_BYTES: Final = 180
+"""The approximate memory of one distinct key, mostly for CPython's bytes object and dictionary entry."""
 
 
 class Index:
@@ -132,7 +134,7 @@ class Index:
         return list(self._groups)
 
     def groups_grown_since(self, changes: int) -> list[bytes]:
-        """Return the groups that gained a key since `group_changes` had this value."""
+        """Return the groups that gained a key since `group_changes` had the value `changes`."""
         return list(takewhile(lambda group: self._grown_at[group] > changes, reversed(self._grown_at)))
 
     def keys_in_group(self, group: bytes) -> list[bytes]:
@@ -140,7 +142,7 @@ class Index:
         return sorted(self._keys[identity] for identity in self._groups.get(group, ()))
 
     def insert(self, slot: int, keys: Iterable[bytes]) -> list[int]:
-        """Add `slot` as a holder of these keys, and return their ids. Stop at the first key that it already holds."""
+        """Add `slot` as a holder of these keys, and return their ids. Stop at a key that `slot` already holds."""
         ids, all_holders = self._ids, self._holders
         identities: list[int] = []
         for key in keys:

@@ -1,8 +1,9 @@
 """Answers `holders` and `members` queries in microseconds, by combining the index with the members' visibility.
 
-Holders have one of three ranks: in this node's zone, in another zone, or ranked last. Each rank has a list that maps an
-index slot to its member, or to None if the member has another rank. Changes are applied lazily at the next query, at a
-few microseconds for each member.
+Holders have one of three ranks: in this node's zone, in another zone, or ranked last. The index returns a key's holders
+as *slots*, small integers that each stand for one cell. Each rank has a list that maps a slot to its member, or to None
+if the member does not have this rank. Changes are applied lazily at the next query, which takes a few microseconds for
+each changed member.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Lookup:
         return holders
 
     def members(self) -> list[Member]:
-        """Return the other visible members by name, with those that are ranked last at the end."""
+        """Return the other visible members, sorted by name, with those that are ranked last at the end."""
         self._update()
         others = self._membership.others
         return [others[name].member for names in self._listed.values() for name in names]
@@ -79,7 +80,7 @@ class Lookup:
         assert fresh.members() == self.members()
 
     def _update(self) -> None:
-        # Staged cells have slots in the index too, so the lists must cover every slot.
+        # Cells that are still being received have slots in the index too, so the lists must cover every slot.
         if missing := self._sets.index.slots_claimed - len(self._ranks[0]):
             for rank in self._ranks:
                 rank.extend([None] * missing)

@@ -56,36 +56,46 @@ PROTOCOL: Final = 1
 """The protocol version of this release. A replica also understands the previous version, if there is one."""
 
 MEMBERS_MAX: Final = 10_000
+"""The maximum number of members that a replica knows, including this node and gone members."""
 NAMES_KEPT: Final = 16_384
 """The size of the caches of values computed from member names. It exceeds `MEMBERS_MAX`."""
 REFUTATION_MAX: Final = 2**32 - 1
 
 GRACE_S: Final = 3.0
-"""The time that a member gets to refute a gossiped DOWN before it is hidden. When a partition heals, each side has
-declared the other side's members DOWN. This grace period keeps them from being hidden on their own side.
+"""The time that a member gets to refute a gossiped DOWN record before it is hidden. During a partition, each side
+declares the other side's members DOWN. When the partition heals, those records reach the members' own side, where they
+would otherwise hide healthy members.
 """
 MASS_WINDOW_S: Final = 10.0
+"""The period within which DOWN members are counted to detect a mass failure."""
 MASS_SHARE: Final = 0.3
+"""The share of the members that is exceeded by those that go DOWN in a mass failure."""
 MASS_MEMBERS_MIN: Final = 3
-"""In a mass failure, more than this share of the members, and at least this many, go DOWN within the window. The
-minimum keeps one failure among two or three members from counting.
+"""The minimum number of DOWN members in a mass failure. Without it, a single failure among two or three members would
+exceed `MASS_SHARE`.
 """
 MASS_GRACE_S: Final = 60.0
+"""How long the members that went DOWN in a mass failure stay ranked last before they are hidden."""
 HIDDEN_AT_ONCE_MAX: Final = 1000
 """The most members hidden in one step, which takes 1 to 2 ms."""
 REFUTATIONS_MIN: Final = 3
+"""The number of refutations in close succession after which a member counts as unreachable and is ranked last. Such a
+member can send but not receive, for example behind a firewall.
+"""
 REFUTATION_WINDOW_S: Final = 45.0
-"""A member that refutes `REFUTATIONS_MIN` suspicions, each within `REFUTATION_WINDOW_S` of the previous one, can send
-but not receive, for example behind a firewall. It is ranked last until `REFUTATION_WINDOW_S` after its last refutation,
-so it recovers within a minute. The time exceeds the 40 s that an unhealthy prober can take to suspect it again (see
-`failure_detector.UNREACHABLE_S`).
+"""The longest time between two refutations that count as successive. An unreachable member is also ranked last for this
+long after its last refutation, so it recovers within a minute. The value exceeds the 40 s that an unhealthy node can
+take to suspect the member again (see `failure_detector.UNREACHABLE_S`).
 """
 DROP_S: Final = 600.0
 """How long the keys of a gone member are kept. If it returns within this time, it need not send them again."""
 
 RELINK_S: Final = 10.0
+"""The time after which the subscription to an unresponsive neighbour is first reopened. Later attempts back off
+exponentially.
+"""
 RELINK_S_MAX: Final = 60.0
-"""The bounds of the exponential backoff with which the subscription to an unresponsive neighbour is reopened."""
+"""The longest time between two attempts to reopen a subscription."""
 
 
 class Status(IntEnum):
@@ -159,14 +169,17 @@ class Claim:
 
 @dataclass(slots=True)
 class KnownMember:
-    """Another member's record, with this replica's local state about it.
+    """Another member's record, with this replica's local state about the member.
 
-    - `heard_at`: when it last sent a message, or a new incarnation of it was learned.
-    - `linked_at`: when the subscription to it was last opened, or None if it is not a neighbour.
-    - `sequence`: the number of its last publication on that subscription, or 0 before the first.
-    - `gone_at`: when it became DOWN or LEFT. `hidden_at`: when a DOWN record starts to hide it.
-    - `corrected_at`: when it was last sent a newer record of itself.
-    - `denials`: the number of its refutations in close succession. `denied_at`: the time of the last one.
+    - `heard_at`: when the member last sent a message, or a new incarnation of it was learned.
+    - `linked_at`: when the subscription to the member was last opened, or None if it is not a neighbour.
+    - `disconnected`: whether that subscription has lost its connection.
+    - `sequence`: the number of the last publication on that subscription, or 0 before the first.
+    - `gone_at`: when the member became DOWN or LEFT.
+    - `hidden_at`: when a DOWN member changes from ranked last to hidden.
+    - `corrected_at`: when the member was last sent a newer record of itself.
+    - `denials`: the number of the member's refutations in close succession.
+    - `denied_at`: the time of the last refutation.
     """
 
     member: Member
@@ -222,8 +235,8 @@ class Membership:
     def learn(self, member: Member, now: float, *, witnessed: bool = False, certain_at: float = inf) -> bool:
         """Merge a record of another member, and return whether it was new.
 
-        `witnessed` means that this replica itself declared the member DOWN. `certain_at` is when this replica's own
-        suspicion of the member expires, if it has one.
+        `witnessed` is true if this replica itself declared the member DOWN. `certain_at` is when this replica's own
+        suspicion of the member expires, or infinity if it has none. Both shorten the `GRACE_S` of a DOWN member.
         """
         assert member.name != self.me.name
         other = self.others.get(member.name)
@@ -294,7 +307,7 @@ class Membership:
         self._update_visibility(other, now)
 
     def revise(self, now: float) -> bool:
-        """Update the visibilities that depend on time. Return True if some are left for another call."""
+        """Update the visibilities that depend on time. Return True if more members are due than one call may hide."""
         for other in self.linked.values():
             self._update_visibility(other, now)
         for name, other in list(self._refuting.items()):
@@ -341,7 +354,7 @@ class Membership:
         return [name for name in self.others if name not in self.gone]
 
     def told(self, name: str, now: float) -> bool:
-        """Return whether this replica still gossips the record of this name (R2)."""
+        """Return whether this replica still gossips the record of this member (rule R2 in the module's docstring)."""
         other = self.gone.get(name)
         return other is None or now - other.gone_at < self._forget_s / 2
 
@@ -409,7 +422,11 @@ class Membership:
             self._failed_at.pop(other.member.name, None)
 
     def _record_failure(self, other: KnownMember, now: float, certain_at: float) -> float:
-        """Record that a member went DOWN, and return when to hide it. A mass failure extends the grace period."""
+        """Record that a member went DOWN, and return when to hide it.
+
+        Normally that is after `GRACE_S`, or at `certain_at` if that is earlier. In a mass failure, all members that
+        went DOWN within `MASS_WINDOW_S` get `MASS_GRACE_S` instead.
+        """
         self._failed_at.pop(other.member.name, None)
         self._failed_at[other.member.name] = now
         for name in list(takewhile(lambda name: now - self._failed_at[name] >= MASS_WINDOW_S, self._failed_at)):

@@ -48,17 +48,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
 
 KEYS_PER_OWNER_MAX: Final = 65_536
+"""The maximum number of keys in one owner's set."""
 OWNER_BYTES_MAX: Final = 16 * 1024 * 1024
 """The limit for the total size of one owner's keys."""
 SEQUENCE_MAX: Final = 2**32 - 1
+"""The highest sequence number in an epoch. Cells store sequence numbers in 32 bits."""
 LOG_OPERATIONS_MAX: Final = 1024
-"""The length of the owner's operation log, from which it builds intervals. Each entry costs 100 bytes on each node."""
+"""The number of its own recent operations that a node keeps, to build `Interval`s. Each takes 100 bytes."""
 CHANGED_KEYS: Final = 128
 """The number of keys added or removed in one step of about 1 ms."""
 SWEEP_ELEMENTS: Final = 1024
 """The number of elements of dropped cells removed from the index in one step of about 1 ms."""
 RETIRED_MAX: Final = 16
-"""The most dropped cells that wait to be swept. A further one is swept immediately, however long that takes."""
+"""The maximum number of dropped cells whose elements wait to be removed from the index. A further dropped cell is
+removed immediately, however long that takes.
+"""
 
 Addition = tuple[int, bytes]
 """An element of a cell: the sequence number of its dot, and its key."""
@@ -94,7 +98,11 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class LiveSet:
-    """A delta without a log. `live` are the dots up to `after` that remain at `version`, and `adds` the later ones."""
+    """A delta that is built without an operation log, by listing what remains instead of what was removed.
+
+    `live` has the sequence numbers up to `after` whose elements still exist at `version`. `adds` has the elements that
+    were added after `after` and still exist.
+    """
 
     owner: str
     epoch: Epoch
@@ -116,9 +124,11 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The version of an owner's set, with the audit hash of its keys and the size and hash of its epoch's base.
+    """The version of an owner's set, without its keys.
 
-    `base_hash` is empty if the sender forwards a head without knowing the base.
+    - `audit`: a hash of the set's keys at this version, with which replicas check their copies.
+    - `base_count`: the number of keys that the epoch started with.
+    - `base_hash`: a hash of those initial keys. It is empty if the sender forwards a head without knowing the base.
     """
 
     owner: str
@@ -156,7 +166,8 @@ class ORSet:
         self.cells: dict[str, Cell] = {me: self._own_cell}
         self._own: dict[bytes, int] = {}
         self._own_bytes = 0
-        self._log: deque[tuple[int, int]] = deque(maxlen=LOG_OPERATIONS_MAX)  # (number, dot removed or 0)
+        # each operation's sequence number, and the dot that it removed or 0
+        self._log: deque[tuple[int, int]] = deque(maxlen=LOG_OPERATIONS_MAX)
         self._bases: dict[str, tuple[Epoch, int, bytes]] = {me: (epoch, 0, base_hash().digest())}
         self._staged: list[Cell] = []
         self._retired: list[Cell] = []
@@ -216,9 +227,9 @@ class ORSet:
     def begin(self, epoch: Epoch, former: Iterable[bytes] = ()) -> Generator[None, None, None]:
         """Start a new epoch of this node's set, with its current keys in sorted order as the base.
 
-        `former` are the keys that the other replicas hold from the previous epoch. If given, they become the base and
-        the differences follow as operations, so that only those have to be sent. They are ignored if the differences
-        are too many to save anything.
+        `former` lists the keys that the other replicas hold from the previous epoch. If it is given, those keys become
+        the base instead. The differences to the current keys follow as operations, so that only the differences have to
+        be sent. `former` is ignored if there are too many differences to save anything.
 
         This runs in steps of about 1 ms. Do not add or remove keys between the steps.
         """
@@ -341,9 +352,9 @@ class ORSet:
     def rebase(self, head: Head) -> Generator[None, None, bool] | None:
         """Move a cell to its owner's new epoch without a transfer, if the new base equals the cell's keys.
 
-        Return None if that is impossible. Otherwise return a generator with steps of about 1 ms, whose result is
-        whether the cell was moved. It is not moved if it changes between the steps. In both cases the base is
-        remembered for the heads that this replica forwards.
+        Return None if the head already rules that out. Otherwise return a generator with steps of about 1 ms, whose
+        result is whether the cell was moved. A cell that changes between the steps is not moved. Whether or not the
+        cell is moved, the base's size and hash are remembered for the heads that this replica forwards.
         """
         epoch, version = self.at(head.owner)
         if not head.base_hash or head.owner == self.me or head.epoch < epoch:
@@ -370,7 +381,7 @@ class ORSet:
         return cell
 
     def install(self, owner: str, cell: Cell) -> Outcome:
-        """Replace an owner's cell with a complete staged cell, if that has a higher version."""
+        """Replace an owner's cell with a complete staged cell. If the staged cell is not newer, drop it instead."""
         if (cell.epoch, cell.version) <= self.at(owner):
             self.abandon(cell)
             return Outcome.STALE

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 RINGS_MAX: Final = 6
 AT_ONCE_MAX: Final = 2000
-"""Above this number of members, `neighbours` yields after each ring."""
+"""The maximum number of members that `neighbours` handles in one step. With more, it yields after each ring."""
 
 
 def rings(members: int) -> int:
@@ -41,8 +41,8 @@ def mesh(members: int) -> bool:
 def neighbours(me: str, names: Sequence[str]) -> Generator[None, None, list[str]]:
     """Find the roughly 2 K neighbours of `me` among `names`. The generator's result is their sorted names.
 
-    It takes linear time, in steps of 2 to 3 ms. In a large cluster the first and the last step do no work here, because
-    the caller also iterates over all members in them.
+    This takes linear time, in steps of 2 to 3 ms. In a large cluster, the first and the last step are left almost
+    empty, because the caller uses those steps for its own passes over all members.
     """
     if mesh(len(names) + 1):
         return sorted(names)

@@ -34,6 +34,7 @@ PROTOCOL_MAX: Final = 2**16 - 1
 RECORDS_KEPT: Final = 64
 """The size of the cache of decoded records. It exceeds the number of neighbours."""
 RECORD_BYTES_KEPT: Final = 4096
+"""The maximum size of a record, as JSON, that the cache of decoded records keeps."""
 
 
 # Encoders.
@@ -73,14 +74,15 @@ def claims_out(claims: Iterable[Claim]) -> list[Any]:
 
 
 def standings_out(standings: Iterable[Standing]) -> list[Any]:
-    """Encode each set version as [owner, counter, nonce, version]."""
+    """Encode each `Standing` as [owner, counter, nonce, version]."""
     return [[owner, *epoch_out(epoch), version] for owner, epoch, version in standings]
 
 
 def versions_out(versions: Iterable[Version]) -> list[Any]:
-    """Encode each entry as [owner, counter, nonce, version] of the set, then [counter, nonce, refutation, status].
+    """Encode each `Version` as [owner, counter, nonce, version, counter, nonce, refutation, status].
 
-    The four values of the record are omitted if it is ALIVE in the set's epoch and has never refuted.
+    The first four values describe the owner's set, and the last four describe its record. The last four are omitted if
+    the owner is ALIVE in the set's epoch and has never refuted.
     """
     out = []
     for version in versions:
@@ -132,7 +134,7 @@ def name(value: object) -> str:
 
 
 def epoch(value: object, least: int = 1) -> Epoch:
-    """Decode an epoch. With `least` 0, `BOTTOM` is accepted too."""
+    """Decode an epoch. `least` is the lowest valid counter. Pass 0 to accept `BOTTOM`, which stands for no epoch."""
     counter, nonce = listed(value, 2)
     return Epoch(integer(counter, least, COUNTER_MAX), integer(nonce, 0, U64_MAX))
 

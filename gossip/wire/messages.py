@@ -39,18 +39,27 @@ if TYPE_CHECKING:
 
 FINGERPRINT_BYTES: Final = 16
 BUCKETS: Final = 256
+"""The number of buckets into which anti-entropy divides the members by name."""
 BUCKET_BYTES: Final = 8
 QUESTION_BYTES_MAX: Final = 128 * 1024
 """The limit for the payload of a `Question` or an `Answer`."""
 
 DELTAS_PER_MESSAGE_MAX: Final = 256
+"""The maximum number of deltas in one message."""
 HEADS_PER_MESSAGE_MAX: Final = 256
+"""The maximum number of heads in one message."""
 CLAIMS_PER_MESSAGE_MAX: Final = 128
+"""The maximum number of member records in one message."""
 VERSIONS_PER_MESSAGE_MAX: Final = 16_384
-"""Longer lists are split over several messages. Versions never need that, because this exceeds `MEMBERS_MAX`."""
+"""The maximum number of entries in a `Versions` or a `Pull`. It exceeds `MEMBERS_MAX`, so these messages never have to
+be split.
+"""
 PIECES_PER_PART_MAX: Final = 256
+"""The maximum number of pieces that the decoder accepts in one `Part`."""
 PAIRS_PER_PART_MAX: Final = 256
-"""The limits that the decoder accepts. Senders stay below them (`gossip.protocol.snapshot_parts.PART_WORK_MAX`)."""
+"""The maximum number of new keys in a `Part`, and of elements in a `Piece`, that the decoder accepts. Senders stay
+below it (`gossip.protocol.snapshot_parts.PART_WORK_MAX`).
+"""
 
 
 Standing = tuple[str, "Epoch", int]
@@ -72,7 +81,11 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A replica's version of an owner's set, and the incarnation and status in its record of that owner."""
+    """What the sender knows about one owner.
+
+    `epoch` and `version` identify the sender's copy of the owner's set. `life` and `status` are the incarnation and
+    status in the sender's record of the owner.
+    """
 
     owner: str
     epoch: Epoch
@@ -189,9 +202,10 @@ class Versions:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """The next elements of an owner's snapshot, each as a sequence number and a key's number in the transfer.
+    """The next elements of an owner's snapshot.
 
-    `last` marks the end of the snapshot.
+    `sequences` has each element's sequence number, and `references` has the number of its key in the transfer (see
+    `Part`). `last` marks the end of the snapshot.
     """
 
     owner: str

@@ -30,11 +30,11 @@ VARINT_BYTES_MAX: Final = 5
 def write_content(delta: Delta) -> bytes:
     """Encode the frame of a delta."""
     out = bytearray()
-    _put(out, len(delta.adds))
+    _write_varint(out, len(delta.adds))
     before = 0
     for sequence, key in delta.adds:
-        _put(out, sequence - before)
-        _put(out, len(key))
+        _write_varint(out, sequence - before)
+        _write_varint(out, len(key))
         out += key
         before = sequence
     if isinstance(delta, Interval):
@@ -45,7 +45,10 @@ def write_content(delta: Delta) -> bytes:
 
 
 def read_content(frame: bytes, *, numbered: bool) -> tuple[tuple[Addition, ...], tuple[int, ...]]:
-    """Decode the additions of a delta, and its removed or live dots if `numbered`. Raises `DecodeError`."""
+    """Decode the frame of a delta, and return its additions and its removed or live dots. Raises `DecodeError`.
+
+    `numbered` is true if the frame lists such dots, and false for a snapshot.
+    """
     reader = _Reader(frame)
     adds = reader.additions()
     numbers = reader.numbers() if numbered else ()
@@ -56,9 +59,9 @@ def read_content(frame: bytes, *, numbered: bool) -> tuple[tuple[Addition, ...],
 def write_keys(keys: Sequence[bytes]) -> bytes:
     """Encode the frame with a part's keys."""
     out = bytearray()
-    _put(out, len(keys))
+    _write_varint(out, len(keys))
     for key in keys:
-        _put(out, len(key))
+        _write_varint(out, len(key))
         out += key
     return bytes(out)
 
@@ -74,10 +77,10 @@ def read_keys(frame: bytes) -> tuple[bytes, ...]:
 def write_pairs(sequences: Sequence[int], references: Sequence[int]) -> bytes:
     """Encode the frame of a piece."""
     out = bytearray()
-    _put(out, len(sequences))
-    for step, reference in zip(_steps(sequences), references, strict=True):
-        _put(out, step)
-        _put(out, reference)
+    _write_varint(out, len(sequences))
+    for step, reference in zip(_differences(sequences), references, strict=True):
+        _write_varint(out, step)
+        _write_varint(out, reference)
     return bytes(out)
 
 
@@ -96,17 +99,17 @@ def content_bytes(delta: Delta) -> int:
 
 
 def _put_numbers(out: bytearray, numbers: Sequence[int]) -> None:
-    _put(out, len(numbers))
-    for step in _steps(numbers):
-        _put(out, step)
+    _write_varint(out, len(numbers))
+    for step in _differences(numbers):
+        _write_varint(out, step)
 
 
-def _steps(numbers: Sequence[int]) -> Iterator[int]:
+def _differences(numbers: Sequence[int]) -> Iterator[int]:
     """Return the difference of each number from the previous one, starting from 0."""
     return map(sub, numbers, chain((0,), numbers))
 
 
-def _put(out: bytearray, number: int) -> None:
+def _write_varint(out: bytearray, number: int) -> None:
     while number > 0x7F:
         out.append(number & 0x7F | 0x80)
         number >>= 7
@@ -134,11 +137,11 @@ class _Reader:
         return tuple(self._key() for _ in range(self._number(most)))
 
     def pairs(self, most: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        numbers = self._several(2 * self._number(most))
+        numbers = self._read_varints(2 * self._number(most))
         return _ascending(numbers[::2]), tuple(numbers[1::2])
 
     def numbers(self) -> tuple[int, ...]:
-        return _ascending(self._several(self._number(len(self._frame))))
+        return _ascending(self._read_varints(self._number(len(self._frame))))
 
     def end(self) -> None:
         if self._position != len(self._frame):
@@ -164,12 +167,12 @@ class _Reader:
             value = self._frame[position]
             self._position = position + 1
         else:
-            [value] = self._several(1)
+            [value] = self._read_varints(1)
         if value > most:
             raise DecodeError(f"a number above its limit of {most}")
         return value
 
-    def _several(self, count: int) -> list[int]:
+    def _read_varints(self, count: int) -> list[int]:
         """Read `count` numbers of at most `SEQUENCE_MAX`. This is the hot loop, so one-byte numbers need no call."""
         frame, position = self._frame, self._position
         numbers = []
@@ -178,7 +181,7 @@ class _Reader:
                 value = frame[position]
                 position += 1
                 if value > 0x7F:
-                    value, position = _long(frame, position, value)
+                    value, position = _read_long_varint(frame, position, value)
                 numbers.append(value)
         except IndexError:
             raise DecodeError("a number is cut short") from None
@@ -188,7 +191,7 @@ class _Reader:
         return numbers
 
 
-def _long(frame: bytes, position: int, first: int) -> tuple[int, int]:
+def _read_long_varint(frame: bytes, position: int, first: int) -> tuple[int, int]:
     """Read the rest of a multi-byte number whose first byte is `first`. Return it and the position after it."""
     value, shift = first & 0x7F, 7
     while shift < 7 * VARINT_BYTES_MAX:
