@@ -3,8 +3,8 @@
 Tags come first, each with its manifest. Other objects follow from newest to oldest, because other nodes are most likely
 to request an image that has just arrived. An omitted key is advertised again as soon as it fits.
 
-This module does no I/O. While all keys fit, `changes` only examines the changed ones. Otherwise it examines all of
-them, which takes a few milliseconds.
+This module does no I/O. While all keys fit, `changes` examines only the keys that changed. Otherwise it examines all
+keys, which takes a few milliseconds.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - 1 - USES_MAX - len(UseWord)
-"""The limit for the store's keys. The rest of a member's quota is reserved for verified tags, the kill switch, and the
-images that its containers use.
+"""The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is
+reserved for verified tags, the kill switch, and the images that the node's containers use.
 """
 
 
@@ -55,7 +55,7 @@ class Advertised:
         self._changed[key] = None
 
     def add_tag(self, key: bytes, manifest: bytes) -> None:
-        """Record that the store has a tag. `manifest` is the content key of the manifest that it points to."""
+        """Record that the store has a tag. `manifest` is the content key of the manifest that the tag points to."""
         self._tags[key] = manifest
         self._changed[key] = None
 
@@ -65,7 +65,7 @@ class Advertised:
         self._changed[key] = None
 
     def changes(self) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys to withdraw and the keys to add, since the last call."""
+        """Return the keys to withdraw from the index and the keys to add, for the changes since the last call."""
         changed, self._changed = self._changed, {}
         if not changed:
             return [], []
@@ -94,7 +94,7 @@ class Advertised:
         return withdrawn, new
 
     def _by_priority(self) -> Iterator[bytes]:
-        """Yield all keys, the most useful first. Manifests of tags are yielded more than once."""
+        """Yield all keys, the most useful first. A tag's manifest follows the tag, and is yielded again later."""
         for tag, manifest in reversed(self._tags.items()):
             yield tag
             if manifest in self._content:

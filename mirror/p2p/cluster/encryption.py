@@ -1,6 +1,7 @@
-"""Reports the members from which a node with `peer_certificate` downloads without TLS.
+"""Reports members that serve their objects without TLS, if this node has TLS turned on (`peer_certificate`).
 
-Such members are not refused, because a rolling update that turns TLS on has both kinds for a while.
+This node still downloads from such members, because during a rolling update that turns TLS on, only some members have
+it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from gossip import Node
 
 BATCH_S: Final = 2.0
-"""The period at which changes of the members are checked together, because each check lists all members."""
+"""The period for which membership events are collected before one check. Each check has to list all members."""
 
 log = logging.getLogger("mirror.cluster.encryption")
 

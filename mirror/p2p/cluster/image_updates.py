@@ -1,7 +1,9 @@
-"""Announces rollouts through gossip: containers are moving from one image to another of the same repository.
+"""Announces rollouts through gossip. An *update* says that containers are moving from one image to another image of the
+same repository.
 
-The key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`; see `mirror.p2p.cluster.keys`. All
-these keys are in one group. Agents of earlier releases forward them without reading them.
+An update's key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`, where 1 means confirmed.
+`mirror.p2p.cluster.keys` explains the notation and defines use keys. All update keys are in one group. Agents of
+earlier releases forward these keys without reading them.
 """
 
 from __future__ import annotations
@@ -25,9 +27,10 @@ ANNOUNCED_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """A change of containers from the `old` image to the `new` one.
+    """A change of containers from one image to another.
 
-    It is `confirmed` once a node has replaced the old image. Until then, a node has only begun to pull the new one.
+    `old` is the digest of the old image, and `new` is the name and digest of the new one. `confirmed` is true once a
+    node has replaced the old image. Until then, a node has only begun to pull the new one.
     """
 
     old: Digest
@@ -72,11 +75,11 @@ class ClusterUpdates:
                 self._node.remove(key)
 
     def heard(self) -> list[Update]:
-        """Return the updates of other members on this node's platform. Other platforms have different layers."""
-        here = self._node.me.attributes.get(PLATFORM)
+        """Return the updates of other members with this node's platform. Other platforms need different layers."""
+        platform = self._node.me.attributes.get(PLATFORM)
         return [
             update
             for key in self._node.keys_in_group(UPDATE_GROUP)
             if (update := Update.parse(key))
-            and any(each.attributes.get(PLATFORM) == here for each in self._node.holders(key, MEMBERS_MAX))
+            and any(each.attributes.get(PLATFORM) == platform for each in self._node.holders(key, MEMBERS_MAX))
         ]

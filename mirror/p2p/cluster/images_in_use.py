@@ -1,8 +1,8 @@
 """Shares through gossip which images each node's containers use.
 
-Nodes advertise their images only while some member needs them (`UseWord.WANTED`), so most clusters pay nothing. A node
-that advertises also sets `UseWord.TOLD`. That distinguishes a node without containers from one that does not advertise,
-such as an agent of an earlier release.
+Nodes advertise their images only while some member sets the flag `UseWord.WANTED`, so clusters that do not need this
+information have no extra keys. A node that advertises its images also sets the flag `UseWord.TOLD`. That flag
+distinguishes a node without containers from a node that does not advertise, such as an agent of an earlier release.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ PLATFORM: Final = "platform"
 USES_MAX: Final = 256
 """The maximum number of images that a node advertises. Those that sort last by name are omitted."""
 MEMBERS_MAX: Final = 10_000
+"""A limit for `Node.holders` that is high enough to return all holders. It is gossip's limit for members."""
 
 
 class ClusterUses:
@@ -39,7 +40,7 @@ class ClusterUses:
         return UseWord.WANTED in self._flags or bool(self._node.holders(UseWord.WANTED.value, 1))
 
     def say(self, *words: UseWord) -> None:
-        """Advertise exactly these flags. `UseWord.TOLD` is ignored here, because `tell` manages it."""
+        """Set this node's flags to `words`, and withdraw the other flags. `UseWord.TOLD` is left to `tell`."""
         flags = frozenset(words)
         for word in UseWord:
             if word is not UseWord.TOLD and word in flags - self._flags:
@@ -49,7 +50,7 @@ class ClusterUses:
         self._flags = flags
 
     def tell(self, uses: Collection[Use] | None) -> None:
-        """Advertise the images that this node uses. None withdraws them, together with `UseWord.TOLD`."""
+        """Advertise the images that this node uses, with the flag `UseWord.TOLD`. If `uses` is None, withdraw both."""
         keys = frozenset(
             [UseWord.TOLD.value, *(use.key for use in sorted(uses)[:USES_MAX])] if uses is not None else []
         )
@@ -68,12 +69,12 @@ class ClusterUses:
 
     def count_users(self, repository: Repository) -> dict[Use, int]:
         """Return, for each image of a repository, how many other members of this node's platform use it."""
-        name, here = str(repository).encode(), self._node.me.attributes.get(PLATFORM)
+        name, platform = str(repository).encode(), self._node.me.attributes.get(PLATFORM)
         counts = {}
         for key in self._node.keys_in_group(USE_GROUP):
             if name in key and (use := Use.parse(key)) and parse_image_name(use.image)[0] == repository:
                 users = self._node.holders(key, MEMBERS_MAX)
-                counts[use] = sum(each.attributes.get(PLATFORM) == here for each in users)
+                counts[use] = sum(each.attributes.get(PLATFORM) == platform for each in users)
         return {use: count for use, count in counts.items() if count}
 
     def who(self, word: UseWord) -> list[Member]:

@@ -40,9 +40,9 @@ STEP_EVENTS: Final = 256
 """The number of store changes that are handled before other tasks may run. They take a few milliseconds."""
 
 ROSTER_S: Final = 0.0001
-"""How long the member list for choosing coordinators is cached, per member. Building it takes 2 µs per member.
-
-It must stay short: a new coordinator has to learn of all leaders within `mirror.p2p.coordination.leases.GRACE_S`.
+"""How long the result of `Cluster.roster` is cached, for each member in it. Building it takes 2 µs per member. The time
+must stay short, because all nodes have to switch to a new coordinator soon: the new coordinator must learn of all
+leaders within `mirror.p2p.coordination.leases.GRACE_S`.
 """
 
 PEER_PORT: Final = "peer_port"
@@ -54,7 +54,7 @@ PIECES: Final = "pieces"
 BATCHES: Final = "batches"
 """The attribute of a member that accepts batched requests (`mirror.p2p.coordination.batches`)."""
 JOBS: Final = "jobs"
-"""The attribute of a job agent (`mirror.ci`). It is not a node: it runs no pods and keeps no copies."""
+"""The attribute of an agent that serves CI jobs (`mirror.ci`). Such a member runs no pods and keeps no copies."""
 PROTECTS: Final = "protects"
 """The attribute of a member that enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
 
@@ -88,13 +88,16 @@ class Cluster:
         return _target(self._node.me)
 
     def holders(self, digest: Digest) -> list[Holder]:
-        """Return the other visible members that have the object."""
+        """Return other visible members that have the object, up to gossip's default limit of 64."""
         members = self._node.holders(content_key(digest))
         holders = (self._holder(member) for member in members)
         return [holder for holder in holders if holder is not None]
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        """Return a tag's last known digest, for display. Unlike a pull, this accepts an import for another platform."""
+        """Return a tag's last known digest, for display.
+
+        The result may be an image that was imported for another platform, which a pull on this node would not get.
+        """
         return self.cluster_tags.known(repository, tag, time.time()).shown
 
     def without_layers(self, image: Digest) -> set[str]:
@@ -118,8 +121,9 @@ class Cluster:
     ) -> None:
         """Keep this node's keys in the index in step with its store, until cancelled.
 
-        A store can have only one watcher, so each event is also passed to the `listeners`. Nothing starts before
-        `after` is set. With a `notebook`, facts about tags are saved there (`mirror.p2p.cluster.tag_notes`).
+        - `listeners` are called with each event of the store, because a store can have only one watcher.
+        - `after`, if given, is an event to wait for before starting.
+        - `notebook`, if given, is where facts about tags are saved (`mirror.p2p.cluster.tag_notes`).
         """
         if after is not None:
             await after.wait()
@@ -184,17 +188,17 @@ class Cluster:
         return member is not None and BATCHES in member.attributes
 
     def hands_over(self, registry: str, protection: Protection) -> bool:
-        """Whether members may exchange small objects of a registry without authorizing the client.
+        """Whether members may pass each other small objects of a registry without authorizing the client.
 
-        They may not if the registry is protected. While any registry is protected, they also may not if some member
-        does not check where objects came from, because it could pass on an object of the protected registry.
+        The result is False if the registry is protected. It is also False if another registry is protected and some
+        member does not check where objects came from. That member could pass on an object of the protected registry.
         """
         if not protection:
             return True
         return not protection.covers(registry) and all(PROTECTS in each.attributes for each in self._node.members())
 
     def roster(self) -> Roster:
-        """Return the live members. The list is cached briefly (`ROSTER_S`)."""
+        """Return the live members, among which coordinators are chosen. The list is cached briefly (`ROSTER_S`)."""
         now = self._clock()
         if self._roster is None or now > self._roster_until:
             me = self._node.me

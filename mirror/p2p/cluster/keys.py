@@ -1,14 +1,16 @@
 """Defines the keys that the mirror stores in the gossiped index. Gossip treats them as opaque bytes.
 
-The member that advertises a key is its *owner*. Keys that must be found by name belong to a *group* (`group_of`).
+The member that advertises a key is the key's *owner*. Gossip looks up the holders of an exact key. Keys whose bytes a
+reader cannot know in advance belong to a *group* (`group_of`), and gossip can list all keys of a group.
+
 `<algorithm>` is one byte and `<digest>` is raw bytes, so a content key for sha256 has 33 bytes. `<at>` is Unix time in
 seconds, as 8 big-endian bytes.
 
 - *content*: `<algorithm><digest>`. The owner can serve the object.
-- *tag*: `<type><at><algorithm><digest><registry>/<name>:<tag>`. The keys of one tag form a group. Type `T`: the owner's
-  store has had the object under this name since `at`, whether it was pulled, imported or tagged locally. Type `V`: the
-  owner *verified* the tag at `at`, with the registry or through a node that asked it. Type `I`, which has no digest:
-  all verifications until `at` are invalid.
+- *tag*: `<type><at><algorithm><digest><registry>/<name>:<tag>`. The keys of one tag form a group. The types are:
+  - `T`: the owner's store has had the object under this name since `at`, whether it was pulled, imported or tagged.
+  - `V`: the owner *verified* the tag at `at`, by asking the registry or through another node that asked the registry.
+  - `I`: all verifications of the tag until `at` are invalid. This type has no algorithm and no digest.
 - *fact*: `N<origin> <at_ms> <digest or -> <platforms or -> <registry>/<name>:<tag>`, as text. The owner has saved this
   `mirror.p2p.cluster.tag_precedence.Fact` with an image in its store. It is in the tag's group and does not expire.
 - *incomplete*: `L<algorithm><digest>`. The owner has the manifest of a tagged image, but not all of its layers.
@@ -18,10 +20,11 @@ seconds, as 8 big-endian bytes.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
   the pod names the digest. The flags in `UseWord` are in the same group.
 - *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
+- *push*: begins with `H`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
 
-Switch, switcher, protection, use and update keys each form one group. An agent ignores keys with an unknown first byte,
-so a new kind of key does not disturb earlier releases.
+Switch, switcher, protection, use, update and push keys each form one group. An agent ignores keys with an unknown first
+byte, so a new kind of key does not disturb earlier releases.
 """
 
 from __future__ import annotations
@@ -39,16 +42,18 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 SWITCH_GROUP: Final = b"K"
-"""This cannot collide with the group of a tag, which contains a slash and a colon."""
+"""The first byte and the group of switch keys. A one-letter group cannot collide with the group of a tag, which
+contains a slash and a colon.
+"""
 
 SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
 USE_GROUP: Final = b"U"
 UPDATE_GROUP: Final = b"R"
 PUSH_GROUP: Final = b"H"
-"""What nodes report about pushed images; see `mirror.push.catalog`."""
+"""The first byte and the group of the keys about pushed images (`mirror.push.catalog`)."""
 DRAINED_KEY: Final = PUSH_GROUP + b'["drained"]'
-"""The owner accepts no copies of pushed images, because `skvaller drain` was run there."""
+"""The key of a node that accepts no copies of pushed images, because `skvaller drain` was run there."""
 
 _ALGORITHMS: Final = {"sha256": b"\x01", "sha512": b"\x02"}
 _LENGTHS: Final = {1: ("sha256", 32), 2: ("sha512", 64)}
@@ -84,7 +89,7 @@ def incomplete_key(image: Digest) -> bytes:
 
 
 def fact_key(group: bytes, fact: Fact) -> bytes:
-    """Return the key for a fact about a tag. Stores save the same bytes, so they are printable."""
+    """Return the key for a fact about the tag `group`. The key is printable, because stores save it as text."""
     return f"N{fact.origin.value} {fact.at_ms} {fact.digest or '-'} {','.join(fact.platforms) or '-'} ".encode() + group
 
 
@@ -131,7 +136,13 @@ class TagFact(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TagElement:
-    """A parsed tag key. `digest` is None only for an invalidation."""
+    """A parsed tag key.
+
+    - `word`: the key's type.
+    - `at`: Unix time in seconds.
+    - `digest`: the digest that the tag points to, or None for an invalidation.
+    - `group`: the tag's full name, `<registry>/<name>:<tag>`.
+    """
 
     word: TagFact
     at: int
@@ -177,10 +188,14 @@ _ORIGINS: Final = {
 class Known:
     """What the cluster knows about a tag, for this node's platform.
 
-    `verified` is the registry's newest answer, as long as a running agent advertises it. Only that can make a tag
-    fresh. `stored` is the digest to use without that verification. `meaning` is the fact that
-    `mirror.p2p.cluster.tag_precedence.decide` chose among `facts`, and `recalled` is true if the tag was invalidated
-    after that.
+    - `verified`: the digest in the registry's newest answer, while a running agent advertises that answer. Only such a
+      verification can make a tag fresh.
+    - `verified_at`: the Unix time of that verification, or 0.
+    - `stored`: the digest that the tag would resolve to without that verification.
+    - `invalidated_at`: the Unix time of the newest invalidation, or 0.
+    - `meaning`: the fact that determines the tag's digest, chosen by `mirror.p2p.cluster.tag_precedence.decide`.
+    - `facts`: all facts about the tag.
+    - `recalled`: whether the tag was invalidated, and no answer of the registry or push has followed.
     """
 
     verified: Digest | None = None
@@ -206,11 +221,14 @@ class Known:
 
     @property
     def answer(self) -> Fact | None:
-        """The newest push, removal or answer of the registry."""
+        """The newest authoritative fact, if any: an answer of the registry, or a push or removal of the tag."""
         return self.meaning if self.meaning and self.meaning.is_answer else None
 
     def next_at_ms(self, now: float) -> int:
-        """Return the timestamp for a new answer: after the newest known one, even if its clock was slightly ahead."""
+        """Return the timestamp for a new authoritative fact.
+
+        That is `now`, or just after the newest known answer if the clock that dated that answer was slightly ahead.
+        """
         now_ms, answer = int(now * 1000), self.answer
         return max(now_ms, answer.at_ms + 1) if answer and not answer.is_future(now_ms) else now_ms
 
@@ -233,7 +251,7 @@ class Known:
 
 @dataclass(frozen=True, slots=True, order=True)
 class SwitchElement:
-    """One state of the cluster-wide kill switch. The greatest, which is the latest, applies."""
+    """One state of the cluster-wide kill switch. States are ordered by their Unix time `at`, and the latest applies."""
 
     at: int
     mirroring: bool
@@ -266,7 +284,11 @@ class UseWord(Enum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Use:
-    """An image that containers use: its name, normalized by `mirror.core.oci.image_name`, and its root digest."""
+    """An image that containers use.
+
+    `image` is its name, normalized by `mirror.core.oci.image_name`. `digest` is that of its top-level manifest or
+    index.
+    """
 
     image: str
     digest: Digest

@@ -19,15 +19,16 @@ class Holder:
     url: str
     zone: str
     suspect: bool = False
+    """Whether the member may be down, because gossip ranks it last."""
     protects: bool = True
-    """Whether it enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
+    """Whether the member enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
     pieces: bool = False
-    """Whether it exchanges pieces (`mirror.p2p.pieces`)."""
+    """Whether the member exchanges pieces (`mirror.p2p.pieces`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The member that a request is meant for: its name and its epoch."""
+    """The member that a request is meant for. `epoch` identifies one run of its agent, and changes at each restart."""
 
     name: str
     epoch: str

@@ -2,14 +2,21 @@
 
 If one member protects a registry, all members do. Otherwise a single node without the rule would expose the private
 images that it holds. Each member therefore gossips its protecting rules and enforces those of all members. Gossip can
-lag, so each request to a peer also carries the sender's rules, and the peer applies both sets.
+lag, so each request to a peer also carries the sender's rules, and the peer applies them in addition to its own.
 
-A member that does not announce support for this, such as an earlier release, is served nothing from a protected
-registry. Nothing is requested from it under another registry's name either, because it may not check where an object
-came from.
+Some members, such as those of an earlier release, do not announce that they enforce other members' rules. Such a member
+is served nothing from a protected registry. While any registry is protected, the member is also not asked for objects
+of unprotected registries. It might not check where an object came from, and could return a private object.
 
-**The rule for a registry** is the first of these that exists: the rule with its exact name; the first matching pattern
-with a port; the rule for its host, which covers all ports; the first matching pattern without a port; `*`.
+**The rule for a registry** is the first of these that exists:
+
+1. The rule with the registry's exact name.
+2. The first matching pattern with a port.
+3. The rule for the registry's host, which covers all ports.
+4. The first matching pattern without a port.
+5. The rule `*`.
+
+A rule that leaves a registry unprotected although a more general rule would protect it is an *exception*.
 """
 
 from __future__ import annotations
@@ -28,8 +35,9 @@ RULES_BYTES_MAX: Final = 1000
 LISTS_MAX: Final = 64
 """The maximum number of different rule lists that are enforced. Normally all members have the same list."""
 TEXT_CHARACTERS_MAX: Final = 16 * 1024
-"""The rules that a peer sends with a request are truncated to this length."""
+"""The maximum length of the rules that a peer sends with a request. Longer text is truncated."""
 PARSED_MAX: Final = 256
+"""The number of parsed rule texts that are cached."""
 
 Rules = tuple[tuple[str, bool], ...]
 """The registry names and patterns of one rules file, in order, each with whether it is protected."""
@@ -84,16 +92,16 @@ class Protection:
     def registry_at(self, host: str) -> str:
         """Return the registry for an origin that containerd recorded without a port.
 
-        If rules name exactly one port of the host, that port is protected, and the host has no rule of its own, the
-        result includes the port. Objects from other ports are then attributed to that registry too, which decides
-        itself which of them it has.
+        The result is `host:port` if the rules name exactly one port of the host, that port is protected, and the host
+        has no rule of its own. Otherwise the result is `host`. Objects from other ports of the host are then attributed
+        to `host:port` too. That registry is asked to authorize the client, and so decides itself which objects it has.
         """
         names = {name for rules in self.lists for name, _ in rules if not is_pattern(name)}
         ported = [name for name in names if _split(name)[1] and _split(name)[0] == host]
         return ported[0] if len(ported) == 1 and host not in names and self.covers(ported[0]) else host
 
     def parts(self) -> list[str]:
-        """Return the rules as strings that each fit into a key. Together they protect the same registries.
+        """Return the rules as strings that each fit into a gossip key. Together they protect the same registries.
 
         If there are too many exceptions, the last ones are dropped, so other members protect those registries too.
         """

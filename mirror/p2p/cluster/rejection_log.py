@@ -7,13 +7,17 @@ import time
 from typing import Final
 
 TIMES_MIN: Final = 3
-"""A reason is logged once it has occurred this often. A rejected agent keeps retrying, while a single failure can be a
-member that stopped in the middle of connecting.
+"""The number of rejections with the same reason before that reason is logged. A misconfigured agent keeps retrying,
+while a single failure can come from a member that stopped in the middle of connecting.
 """
 REPEAT_S: Final = 300.0
+"""The minimum time between two log messages for the same reason."""
 RECENT_S: Final = 60.0
+"""How long after its last occurrence a reason still counts as recent."""
 REASONS_MAX: Final = 100
-"""Further reasons are only counted, in `skvaller_gossip_refused_connections_total`."""
+"""The maximum number of different reasons that are tracked. Rejections for further reasons are not logged, but they
+still count in gossip's metrics, such as `skvaller_gossip_refused_connections_total`.
+"""
 
 log = logging.getLogger("mirror.cluster.refusals")
 
@@ -25,7 +29,7 @@ class Refusals:
         self._seen: dict[str, tuple[int, float, float]] = {}
 
     def recent(self) -> list[str]:
-        """Return the reasons that occurred repeatedly, most recently within `RECENT_S`."""
+        """Return the reasons that occurred at least `TIMES_MIN` times, and at least once in the last `RECENT_S`."""
         now = time.monotonic()
         return [each for each, (times, _, at) in self._seen.items() if times >= TIMES_MIN and now - at < RECENT_S]
 

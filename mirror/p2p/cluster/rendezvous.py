@@ -2,7 +2,7 @@
 
 Each pair of member and object has a weight that all nodes compute in the same way, and the member with the highest
 weight coordinates the object. No agreement protocol is needed. When a member leaves, only the objects that it
-coordinated move (Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998).
+coordinated get a new coordinator (Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998).
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Roster:
 
     def __init__(self, me: Place, others: Iterable[Place]) -> None:
         self.me = me
-        members_with_zone = [(_hash(place.name.encode()), place.name, place.zone) for place in (me, *others)]
+        members_with_zone = [(_hash(member.name.encode()), member.name, member.zone) for member in (me, *others)]
         cluster = [(number, name) for number, name, _ in members_with_zone]
-        zone = [(number, name) for number, name, where in members_with_zone if where == me.zone]
+        zone = [(number, name) for number, name, member_zone in members_with_zone if member_zone == me.zone]
         self.size = len(zone)
         """The number of members in this node's zone."""
         self.zoned = len(zone) < len(members_with_zone)
@@ -57,7 +57,7 @@ class Roster:
 
 
 def by_weight(names: Iterable[str], key: bytes) -> list[str]:
-    """Return all `names`, ordered from the highest weight for this object to the lowest."""
+    """Return all `names`, ordered from the highest weight for the object `key` to the lowest."""
     members = [(_hash(name.encode()), name) for name in names]
     return _ranked(members, key, len(members))
 

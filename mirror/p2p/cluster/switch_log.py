@@ -1,7 +1,7 @@
 """Logs on every node who switched mirroring on or off for the whole cluster.
 
-Every member repeats the switch's key (`mirror.p2p.cluster.tags`), so the key's owner does not identify the requester.
-The requester has a separate key, which agents of the first release ignore.
+Every member advertises the key with the switch's state (`mirror.p2p.cluster.tags`), so the holders of that key do not
+show who requested the change. The requester's name is in a separate key, which agents of the first release ignore.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from gossip import Node
 
 WHO_BYTES_MAX: Final = 500
+"""The maximum length of the requester's name in a key. A longer name is truncated."""
 
 log = logging.getLogger("mirror.cluster.switch_log")
 
@@ -40,7 +41,8 @@ class SwitchLog:
     def look(self) -> None:
         """Log a change of the switch since the last call. The first state seen is logged only if mirroring is off.
 
-        The requester's key can arrive a moment after the change, so logging waits one more call for it.
+        The key with the requester's name can arrive a moment after the change. If it is missing, the change is logged
+        at the next call instead.
         """
         latest = self._latest()
         if latest is None or latest == self._logged:

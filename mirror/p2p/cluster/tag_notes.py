@@ -1,12 +1,16 @@
 """Saves the facts about a tag in the store, on each image that the tag has pointed to, and advertises them from there.
 
-These *notes* are also written on a copy that was fetched by digest. They survive a restart, and the loss of the node
-that asked the registry. An outdated image gets the registry's *newest* answer as its note, so the cluster knows that
-the image is outdated for as long as any node can serve it.
+A *note* is such a saved fact (`mirror.p2p.cluster.tag_precedence.Fact`). An *answer* is the digest that the registry,
+or a push, gave a tag. A *name* is a tag as the store itself records it. In the code, a `group` is a tag's full name as
+bytes, under which gossip groups the tag's keys.
 
-A node that was offline can return with an outdated note after the newer answer has left the index, because agents of
-0.1.0 keep no notes. So every agent also remembers the registry's newest answer for each tag, and advertises it again in
-that case.
+Notes are also written on a copy of the image that was fetched by digest. They survive a restart, and the loss of the
+node that asked the registry. An outdated image gets the registry's *newest* answer as its note, so the cluster knows
+that the image is outdated for as long as any node can serve it.
+
+A node that was offline can return with an outdated note. The newer answer may have left the index by then, because
+agents of 0.1.0 keep no notes. Every agent therefore also remembers the registry's newest answer for each tag, and
+advertises that answer again when an outdated note appears.
 
 Notes and gossip keys have the same format (`mirror.p2p.cluster.keys.fact_key`). Work is triggered by changes: an event
 of the store, or a new key in a tag's group.
@@ -60,31 +64,38 @@ INTERVAL_S: Final = 1.0
 RETRY_S: Final = 10.0
 """How long to wait after the store failed to write notes."""
 RENEWAL_S: Final = 3600
-"""How rarely a note's timestamp is updated for an unchanged answer. Each update makes every holder send a message."""
+"""The age at which a note gets a new timestamp although the answer is unchanged. It is long because each update makes
+every holder of the image send a message.
+"""
 STEP_ITEMS: Final = 64
 """The number of tags or images that are handled before other tasks may run."""
 TAGS_PER_IMAGE_MAX: Final = 256
-"""Beyond this number of tags, an image loses its least recently changed note."""
+"""The maximum number of tags with notes on one image. Beyond it, the least recently changed note is dropped."""
 ANSWERS_KEPT: Final = 4096
-"""Beyond this number of answers, the agent forgets those for tags that are no longer in the index."""
+"""The number of remembered answers above which the agent forgets those for tags that are no longer in the index."""
 
 
 @dataclass(slots=True)
 class _Image:
-    """A root manifest in the store that a tag points to, or pointed to."""
+    """An image in the store that a tag points to, or pointed to, identified by its top-level manifest."""
 
     notes: dict[bytes, tuple[Fact, ...]] = field(default_factory=dict)
     """The facts by tag. An empty tuple means that the tag has not been reviewed yet."""
     saved: int = hash(())
     """The hash of the lines that were last saved in the store."""
     inventory: Inventory | None = None
+    """The image's parts and platforms, and whether the store has all parts. None until the manifest has been read."""
 
     def lines(self) -> tuple[str, ...]:
         return tuple(fact_key(group, fact).decode() for group, facts in self.notes.items() for fact in facts)
 
 
 class TagNotes:
-    """Maintains the notes of this node's store and their keys in `advertised`. It calls `publish` to send changes."""
+    """Maintains the notes in this node's store, and advertises them.
+
+    `advertised` holds this node's keys, and the notes' keys are added to it. `publish` is called to pass the changes of
+    `advertised` to gossip.
+    """
 
     def __init__(
         self,
@@ -132,7 +143,7 @@ class TagNotes:
                 self._changed_tags[group] = None
                 if (name := self._names.get(group)) and name.digest == event.digest and (tag := tag_of(group)):
                     self._loaded = False  # if only the file was missing, the store still has the image's notes
-                    # otherwise record its arrival
+                    # If the image has no note, `_take_names` will record whether it was pulled or imported.
                     self._new_names.setdefault(group, TagSet(*tag, event.digest, name.at))
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
             if isinstance(event, ContentRemoved) and event.digest in self._images:
@@ -194,7 +205,7 @@ class TagNotes:
             await asyncio.sleep(0)
 
     async def save(self) -> None:
-        """Write the notes that changed. Raises `UnavailableError`, and then keeps them for the next call."""
+        """Write the notes that changed. On `UnavailableError`, the unwritten notes stay queued for the next call."""
         while self._unsaved:
             images = {each: self._images[each] for each in _take(self._unsaved) if each in self._images}
             notes = {each: lines for each, image in images.items() if hash(lines := image.lines()) != image.saved}
@@ -237,8 +248,9 @@ class TagNotes:
                 await asyncio.sleep(0)
 
     async def _take_names(self) -> None:
-        """Process a batch of new image names, and record whether each image was pulled or imported if that is
-        unknown.
+        """Process a batch of new image names.
+
+        For each image that has no note about the tag yet, record whether the image was pulled or imported.
         """
         events = dict(islice(self._new_names.items(), STEP_ITEMS))
         unknown = {group: each for group, each in events.items() if not self._note(each.digest, group)}
@@ -263,10 +275,11 @@ class TagNotes:
         await asyncio.sleep(0)
 
     def _may_have_been_served(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
-        """Whether an agent may have served a pulled image, under this name or under one that `ctr tag` copied.
+        """Whether an agent may have served a pulled image. If not, the runtime pulled it directly from the registry.
 
-        If not, the runtime pulled it directly. Any image that arrived while this agent was running may also have been
-        served because another node had its name, as is the case with agents of 0.1.0.
+        An agent may have served it if a fact other than a direct pull or a name exists about it. The fact may belong to
+        another tag of the image, because `ctr tag` copies names. For an image that arrived while this agent was
+        running, another node's name for it is enough, because agents of 0.1.0 advertise only names.
         """
         notes = self._images[digest].notes.values() if digest in self._images else ()
         facts = [each for each in self._tags.facts(group, self._clock()) if each.digest == digest]
@@ -330,7 +343,8 @@ class TagNotes:
     def _remember_answer(self, group: bytes, facts: list[Fact], now_ms: int) -> None:
         """Remember the registry's newest answer, and decide whether to advertise it again.
 
-        It is advertised from the moment an outdated answer would win until no node states an outdated one.
+        This node starts to advertise the remembered answer when an outdated answer would otherwise win. It stops when
+        no node states an outdated answer any more.
         """
         repeats = self._disputed.pop(group, False)
         stated = [each for each in facts if each.origin is Origin.REGISTRY and not each.is_future(now_ms)]
@@ -340,8 +354,11 @@ class TagNotes:
                 self._disputed[group] = repeats or winner.digest != newest.digest
 
     def _renewed(self, group: bytes, saved_fact: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
-        """Return the answer to save. An unchanged one keeps its old timestamp unless a rival fact may lie in
-        between.
+        """Return the fact to save as a note: the new `answer`, or `saved_fact` if rewriting the note is unnecessary.
+
+        `saved_fact` is kept only if it is a registry answer with the same digest, from this agent's run and at most
+        `RENEWAL_S` older. It is not kept if this node made the new verification, or if a fact with another digest is at
+        least as new as `saved_fact` and could therefore outrank it.
         """
         if saved_fact is None or (saved_fact.origin, saved_fact.digest) != (Origin.REGISTRY, answer.digest):
             return answer
@@ -354,7 +371,7 @@ class TagNotes:
         return answer if answer.at_ms - saved_fact.at_ms > RENEWAL_S * 1000 else saved_fact
 
     async def _take_inventories(self, digests: list[Digest]) -> None:
-        """Find the parts and platforms of images. On `OSError`, the images are queued again and the error is raised."""
+        """Find the parts and platforms of images. On `OSError`, queue the images again and raise the error."""
         events_before = self._content_events
         try:
             found = await in_thread_or_here(lambda: [take_inventory(each, self._store.blob_file) for each in digests])
@@ -369,7 +386,7 @@ class TagNotes:
                 self._unpublished.update(dict.fromkeys(image.notes))
 
     def _advertise(self, group: bytes) -> None:
-        """Update this node's keys for a tag: its name in the store, its notes, and the answer that it repeats."""
+        """Update this node's keys for a tag: the store's name, the notes, and the remembered answer if it is needed."""
         keys: dict[bytes, Digest] = {}
         if (name := self._names.get(group)) and name.digest:
             keys[name.key] = name.digest

@@ -1,15 +1,19 @@
 """Decides which image a tag resolves to when its registry is unavailable, from the facts that the nodes know.
 
-1. The registry's newest answer, or the newest push, wins over any import.
-2. Without either, only images that can run on this node are considered: the best platform first, then the newest name.
+An *answer* is the digest that the registry returned for the tag, or that a client pushed to the cluster. An *import* is
+an image that was loaded or built on a node.
 
-The rule is a pure function, and ignores whether any node holds the image. If none does, the pull fails: an older image
-is never served instead.
+1. The newest answer wins over any import.
+2. Without an answer, only images that can run on this node are considered. Those for the best matching platform come
+   first, and among them the image that got the tag most recently.
 
-A runtime can also pull without the agent, for example before the agent was installed. Such a pull replaces an older
-answer of the registry. If there is no answer at all, the pull may really have been an import that an earlier agent
-served. It then wins only over imports that first arrived before it. Importing the same archive again does not change
-that time.
+The decision ignores whether any node holds the image. If none does, the pull fails: an older image is never served
+instead.
+
+A runtime can also pull without the agent, for example before the agent was installed. Such a *direct pull* replaces an
+older answer of the registry. If the tag has no answer at all, what looks like a direct pull may really have been an
+import that an earlier agent served. The pull then wins only over imports that first arrived before the pull. Importing
+the same archive again does not change the time of its first arrival.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 SKEW_S_MAX: Final = 60
-"""A timestamp further in the future than this is attributed to a wrong clock."""
+"""The tolerated difference between clocks. A timestamp further in the future is attributed to a wrong clock."""
 
 
 class Origin(Enum):
@@ -48,10 +52,12 @@ class Origin(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """One statement about a tag. `at_ms` is Unix time. A removal and an invalidation have no digest.
+    """One statement about a tag.
 
-    `platforms` are those for which a node holds a pulled or imported image. They are empty if unknown, and for an
-    artifact.
+    - `at_ms`: Unix time in milliseconds. `Origin` says which moment that is.
+    - `digest`: the digest that the tag points to, or None for a removal or an invalidation.
+    - `platforms`: the platforms for which a node holds a pulled or imported image. It is empty if they are unknown, and
+      for an artifact, which has no platform.
     """
 
     origin: Origin
@@ -65,7 +71,10 @@ class Fact:
         return self.origin in {Origin.PUSH, Origin.REGISTRY}
 
     def is_future(self, now_ms: int) -> bool:
-        """Whether the timestamp comes from a wrong clock. A push is dated after its predecessor, so it is exempt."""
+        """Whether the timestamp is so far ahead that it must come from a wrong clock.
+
+        This is never true for a push, which is deliberately dated after the previous answer.
+        """
         return self.origin is not Origin.PUSH and self.at_ms > now_ms + SKEW_S_MAX * 1000
 
 
@@ -98,13 +107,20 @@ def last_invalidation(facts: Iterable[Fact], now_ms: int) -> Fact | None:
 
 
 def recall(facts: Collection[Fact], meaning: Fact | None, now_ms: int) -> Fact | None:
-    """Return the invalidation that still applies to the fact `meaning`. A later answer ends it; an import does not."""
+    """Return the newest invalidation if it still applies, or None.
+
+    `meaning` is the fact that determines the tag's digest. If that is an answer from after the invalidation, the
+    invalidation no longer applies. A later import does not end it.
+    """
     last = last_invalidation(facts, now_ms)
     return None if last and meaning and meaning.is_answer and meaning.at_ms > last.at_ms else last
 
 
 def _for_best_platform(facts: list[Fact], machine: str) -> list[Fact]:
-    """Return the facts about the images that suit a machine best. An image of unknown platform suits every machine."""
+    """Return the facts about the images that best suit the platform `machine`.
+
+    An image whose platforms are unknown suits every machine.
+    """
     platforms: dict[Digest | None, list[str]] = {}
     for fact in facts:
         platforms.setdefault(fact.digest, []).extend(fact.platforms)

@@ -1,12 +1,14 @@
 """Shares facts about tags, and the cluster-wide kill switch, through gossip.
 
 This module reads all facts about a tag and applies the rule in `mirror.p2p.cluster.tag_precedence`. It also publishes
-the facts that only a running agent knows: fresh answers of a registry, and invalidations.
-`mirror.p2p.cluster.tag_notes` saves them to disk. Every node repeats the state of the switch, so that it outlives the
-node that set it.
+the facts that only a running agent knows. A *verification* says that the registry has just returned a digest for a tag.
+An *invalidation* says that earlier verifications of the tag must not be trusted. `mirror.p2p.cluster.tag_notes` saves
+these facts to disk.
 
-Clocks differ between nodes. An answer may be up to `SKEW_S_MAX` ahead of this node's clock. An invalidation or a change
-of the switch is dated after everything that it must outrank.
+Every node advertises the latest state of the switch, so that the state outlives the node that set it.
+
+Clocks differ between nodes. A verification may be up to `SKEW_S_MAX` ahead of this node's clock. An invalidation or a
+change of the switch is therefore dated no earlier than the facts that it must outrank.
 """
 
 from __future__ import annotations
@@ -30,10 +32,13 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository
 
 VERIFIED_S_MAX: Final = 24 * 3600
-"""How long an agent publishes an answer or an invalidation. After that only the notes in stores remain."""
+"""How long an agent publishes a verification or an invalidation. After that, only the copies that
+`mirror.p2p.cluster.tag_notes` saved in the stores remain.
+"""
 VERIFIED_MAX: Final = 4096
 """The maximum number of verifications and invalidations that this node publishes. The oldest are withdrawn first."""
 TIDY_INTERVAL_S: Final = 10.0
+"""How often `ClusterTags.tidy` runs."""
 GROUPS_MAX: Final = 4096
 """The maximum number of tags that a search through the index examines."""
 
@@ -78,10 +83,10 @@ class ClusterTags:
         return tags
 
     def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
-        """Whether a runtime pulled directly from a registry while the agents got no answer from it.
+        """Whether a runtime pulled directly from a registry while the agents got no answer from that registry.
 
-        This agent has had no answer for `failing_s`. If it never had one (None), the time of the last answer to any
-        agent is used. At most `GROUPS_MAX` tags are examined.
+        `failing_s` is how long this agent has had no answer, or None if it never had one. With None, any pull after the
+        last answer to any agent counts. At most `GROUPS_MAX` tags are examined.
         """
         prefix = f"{registry}/".encode()
         groups = islice((each for each in self._node.groups() if each.startswith(prefix)), GROUPS_MAX)
@@ -109,9 +114,10 @@ class ClusterTags:
         return [each for _, each in nlargest(most, found, key=lambda each: each[0])]
 
     def verified(self, repository: Repository, tag: Tag, digest: Digest, at: float, old_s: float) -> None:
-        """Publish the registry's answer for a tag, unless some node published the same one in the `old_s` before `at`.
+        """Publish that the registry returned `digest` for a tag at the time `at`.
 
-        Each key costs every node a message and some memory, so a recent one is not repeated.
+        Nothing is published if a node has verified the same digest within `old_s` seconds before `at`, because each key
+        costs every node a message and some memory.
         """
         group = tag_group(repository, tag)
         own = self._published.get((TagFact.VERIFIED, group))
@@ -146,9 +152,10 @@ class ClusterTags:
             self.tidy(time.time())
 
     def tidy(self, now: float) -> None:
-        """Withdraw this node's expired or superseded keys about tags, and repeat the latest state of the switch.
+        """Withdraw this node's expired or superseded keys about tags, and advertise the latest state of the switch.
 
-        A superseded digest must go, or it would become the last known one when the node with the newer digest leaves.
+        A superseded verification must be withdrawn. Otherwise its digest would become the last known one when the node
+        with the newer digest leaves.
         """
         latest_switch = self._latest_switch()
         if latest_switch is not None and latest_switch != self._switch:
@@ -219,5 +226,5 @@ class ClusterTags:
 
 
 def _seconds(fact: Fact) -> int:
-    """A fact's date, rounded up."""
+    """Return a fact's timestamp in whole seconds, rounded up."""
     return -(-fact.at_ms // 1000)

@@ -4,11 +4,12 @@
   at each attempt to join.
 - A URL such as `https://example.com/seeds`. It serves seeds that are separated by commas or white space, and may have
   comments (`# ...`).
-- `lease:NAME`, a Lease in the pod's namespace whose holder is the seed (see `election`).
+- `lease:NAME`, a Kubernetes Lease in the pod's namespace whose holder is the seed (see `election`).
 
-An agent polls URLs and Leases while it is alone. After it has joined, only the first `ASKERS_MAX` members by name keep
-polling, and the holder of a Lease. The members that they find spread by gossip, so the load does not grow with the
-cluster. A cluster that has formed is not affected by an outage of a seed, a URL, the API server or DNS.
+An agent polls URLs and Leases while it is alone. After it has joined, it keeps polling only if it is among the first
+`ASKERS_MAX` members by name, or holds the Lease. The load on the URL or the API server therefore does not grow with the
+cluster. Gossip spreads any new members that the polling agents find. A cluster that has formed is not affected by an
+outage of a seed, a URL, the API server or DNS.
 """
 
 from __future__ import annotations
@@ -31,16 +32,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.bootstrap")
 
 ASKERS_MAX: Final = 3
+"""The number of members that keep polling URLs and Leases after they have joined."""
 LEAVE_S_MAX: Final = 2.0
-"""The longest time that a stopping agent waits for the API server."""
+"""The longest time that a stopping agent waits for the API server to release its Leases."""
 
 
 class Bootstrap:
     """All seeds of an agent. `run` polls the URLs and Leases among them.
 
-    `seeds` are the validated entries of the setting, and `me` is this agent's own `host:port`. `environment` and
-    `account` locate the Kubernetes API. Raises `SettingsError` if a Lease is listed but the agent does not run in a
-    pod.
+    - `seeds` are the validated entries of the setting.
+    - `me` is this agent's own `host:port`.
+    - `environment` has the variables with the address of the Kubernetes API.
+    - `account` is the directory of the pod's service account.
+    - `met` has the stored addresses of members from earlier runs.
+
+    Raises `SettingsError` if a Lease is listed but the agent does not run in a pod.
     """
 
     def __init__(
@@ -94,7 +100,7 @@ class Bootstrap:
         """Poll one source, and log a change of its seeds or its error. Return the seconds until the next poll."""
         before, last_error = source.seeds, self._errors.pop(seed, None)
         try:
-            good_s = await source.ask(asyncio.get_running_loop().time())
+            wait_s = await source.ask(asyncio.get_running_loop().time())
         except SeedError as error:
             self._errors[seed] = str(error)
             if self._errors[seed] != last_error:
@@ -102,4 +108,4 @@ class Bootstrap:
             return ASK_S
         if last_error is not None or source.seeds != before:
             log.info("seed %s now lists %s", seed, ", ".join(source.seeds) or "no agent")
-        return good_s
+        return wait_s

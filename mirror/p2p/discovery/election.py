@@ -1,13 +1,13 @@
-"""Decides when this node should take or renew a Kubernetes Lease. `lease` makes the API calls.
+"""Decides when this node should take or renew a Kubernetes Lease. The module `lease` makes the API calls.
 
-The holder of the Lease is the *seed*: its identity is the `host:port` through which other agents join. It has no other
-privileges, so two seeds at once, or none for a while, do not harm a cluster that has formed. Nothing stops when the API
-server is down, and a holder that cannot renew need not step down.
+The holder of the Lease is the *seed*. The Lease names it by the `host:port` through which other agents join. The seed
+has no other privileges, so two seeds at once, or none for a while, do not harm a cluster that has formed. For the same
+reason, a holder that cannot reach the API server need not step down.
 
-As in client-go's leader election, a Lease expires when it has not changed for some time on the local clock, because its
-timestamps come from other machines. client-go waits for the whole duration after it saw the last renewal, so its next
-leader comes later than the duration. Here the next seed should exist within the duration after the renewal itself, so
-the wait is shortened by the polling delay and the time for the calls.
+As in client-go's leader election, a Lease expires when it has not changed for some time on the local clock. The
+timestamps in the Lease are not used, because they come from other machines' clocks. client-go waits for the Lease's
+whole duration after it has seen the last renewal, so a takeover needs longer than that duration. Here a takeover should
+be complete within the duration, so the wait is shortened by `MARGIN_S`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from typing import Final
 
 LEASE_DURATION_S: Final = 15
+"""The duration that agents write into the Lease. A holder that stops renewing is replaced within this time."""
 RENEW_S: Final = 3.0
 """How often the holder renews the Lease, and the other candidates poll it."""
 MARGIN_S: Final = 2 * RENEW_S
-"""How long before the end of its duration a Lease may be taken. One interval covers the polling delay, and one the API
-calls. The holder still has two attempts to renew, of which one must succeed.
+"""How long before the end of its duration a Lease may be taken. One `RENEW_S` covers the delay until a candidate sees a
+renewal, and one covers the API calls. The holder still has two attempts to renew, of which one must succeed.
 """
 
 
@@ -30,7 +31,7 @@ class Lease:
 
     holder: str
     version: str
-    """Its resourceVersion, which changes with every write."""
+    """The Lease's resourceVersion, which changes with every write."""
 
     duration_s: float
 

@@ -21,14 +21,18 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 PAGE_S_MAX: Final = 5.0
+"""The timeout for downloading the list, including redirects."""
 PAGE_BYTES_MAX: Final = 1 << 16
+"""The maximum size of the list."""
 REDIRECTS_MAX: Final = 10
+"""The maximum number of requests in one chain of redirects."""
 
 
 class Page:
     """Polls a URL that serves a list of seeds."""
 
     must = False
+    """Always false: no particular agent has to poll a URL, unlike the holder of a Lease."""
 
     def __init__(self, url: str) -> None:
         self.seeds: Sequence[str] = ()

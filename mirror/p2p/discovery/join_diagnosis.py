@@ -1,6 +1,6 @@
 """Logs that the agent has joined its cluster, or why it is still alone.
 
-The reason comes from `gossip.Node.diagnose_seeds`. `status` and `doctor` show it too.
+The reason comes from `gossip.Node.diagnose_seeds`. `skvaller status` and `skvaller doctor` show the reason too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from gossip import ClusterSecret, Member, Node, SeedProblem, Subscription
 
 ALONE_S: Final = 3.0
-"""How long an agent is alone before its seeds are tested. A join that works takes less."""
+"""How long an agent is alone before its seeds are tested. A successful join takes less time."""
 DIAGNOSIS_S: Final = 4.0
 """The time limit for testing the seeds."""
 AGAIN_S: Final = 20.0
@@ -29,19 +29,24 @@ AGAIN_S: Final = 20.0
 REPEAT_S: Final = 300.0
 """How often an unchanged reason is logged."""
 BATCH_S: Final = 2.0
-"""The period at which the events of a joined agent are checked together, because each check lists all members."""
+"""The period for which a joined agent collects membership events before it checks whether it is alone again. Each check
+has to list all members.
+"""
 LOOKUP_S: Final = 2.0
+"""The timeout for resolving one host name in `seed_places`."""
 ADDRESSES_MAX: Final = 16
-"""The limits of `seed_places`: the time to resolve one name, and the length of the result."""
+"""The maximum number of addresses that `seed_places` returns."""
 
 log = logging.getLogger("mirror.joining")
 
 
 class Joining:
-    """Reports whether `node` knows other members. `seeds` returns the current seeds as `host:port`.
+    """Logs whether the gossip node knows other members, and if not, why.
 
-    `secret` is not used, because the node has it. `reason` says why the agent is alone. It is empty if the agent has
-    joined, or has no seed but itself.
+    `seeds` returns the current seeds as `host:port`. `secret` is ignored, because the node already has the secret.
+
+    The attribute `reason` says why the agent is alone. It is empty if the agent has joined, has not tested its seeds
+    yet, or has no seed but itself.
     """
 
     def __init__(self, node: Node, seeds: Callable[[], Sequence[str]], secret: ClusterSecret | None = None) -> None:
@@ -103,7 +108,7 @@ async def seed_places(seeds: Sequence[str], me: tuple[str, int]) -> list[tuple[s
 
     `doctor` uses this for agents of earlier releases, which cannot test their seeds themselves.
     """
-    places: dict[tuple[str, int], None] = {}
+    endpoints: dict[tuple[str, int], None] = {}
     for seed in address_seeds(seeds):
         host, _, port = seed.rpartition(":")
         try:
@@ -112,8 +117,8 @@ async def seed_places(seeds: Sequence[str], me: tuple[str, int]) -> list[tuple[s
                     host.strip("[]"), int(port), type=socket.SOCK_STREAM
                 )
         except OSError:  # includes the timeout
-            places[host, int(port)] = None
+            endpoints[host, int(port)] = None
         else:
-            places.update(((str(each[4][0]), int(port)), None) for each in found)
-    places.pop(me, None)
-    return list(places)[:ADDRESSES_MAX]
+            endpoints.update(((str(each[4][0]), int(port)), None) for each in found)
+    endpoints.pop(me, None)
+    return list(endpoints)[:ADDRESSES_MAX]

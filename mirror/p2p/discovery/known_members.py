@@ -1,6 +1,6 @@
 """Stores the addresses of some members in a file, so that an agent can rejoin after a restart while its seeds are down.
 
-They are used as seeds only while the agent is alone.
+The stored addresses are used as seeds only while the agent is alone.
 """
 
 from __future__ import annotations
@@ -21,9 +21,13 @@ if TYPE_CHECKING:
     from gossip import Member
 
 KEPT_MAX: Final = 16
+"""The maximum number of addresses in the file."""
 ASKED_MAX: Final = 4
-"""The most stored addresses used in one attempt to join, which leaves room for the configured seeds."""
+"""The maximum number of stored addresses used in one attempt to join. An attempt contacts a limited number of
+addresses, and these must not displace the configured seeds.
+"""
 LOOK_S: Final = 10.0
+"""How often the stored addresses are compared with the current members."""
 PORT_MAX: Final = 65535
 
 log = logging.getLogger("mirror.seeds")
@@ -50,7 +54,11 @@ class Met:
         return self._rng.sample(self._kept, min(ASKED_MAX, len(self._kept)))
 
     async def note(self, members: Sequence[Member]) -> None:
-        """Store a random sample of these members, unless more than half of a sample's size is already stored."""
+        """Replace the stored addresses with a random sample of these members, if the stored ones are outdated.
+
+        They are outdated unless enough of them still belong to members: more than half as many as a new sample would
+        have.
+        """
         addresses = [address for each in members if _is_address(address := _address(each))]
         wanted = min(KEPT_MAX, len(addresses))
         if self._file is None or not addresses or 2 * len(set(addresses).intersection(self._kept)) > wanted:

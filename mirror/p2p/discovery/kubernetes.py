@@ -1,7 +1,7 @@
 """A minimal client for the Kubernetes API, which uses the pod's service account and needs no client library.
 
-It is used only on request: for the Lease through which agents find each other (`lease`), for the cluster secret
-(`skvaller secret`), and to remove a taint from a node that is ready (`skvaller untaint`).
+Only optional features use it: the Lease through which agents find each other (`lease`), the cluster secret (`skvaller
+secret`), and removing a taint from a node that is ready (`skvaller untaint`).
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CALL_S_MAX: Final = 5.0
+"""The timeout of one API call."""
 ANSWER_BYTES_MAX: Final = 1 << 22
-"""The limit for a response. No object is this large, because etcd's limit is 1.5 MiB."""
+"""The maximum size of a response. No Kubernetes object is this large, because etcd's limit is 1.5 MiB."""
 
 _STATUS_TEXTS: Final = {
     401: "the API server does not know the service account",
@@ -48,8 +49,9 @@ class MissingError(ApiError):
 class KubernetesApi:
     """The API server of the cluster that this pod runs in.
 
-    `account` is the directory with the service account's token, namespace and authority; `environment` has the address
-    of the API server. Raises `SettingsError` when there is no such account, as outside Kubernetes.
+    `environment` has the variables with the address of the API server. `account` is the directory with the service
+    account's token, namespace and CA certificate. Raises `SettingsError` if there is no such account, for example
+    outside Kubernetes.
     """
 
     def __init__(self, environment: Mapping[str, str], account: Path = ACCOUNT) -> None:
@@ -80,12 +82,12 @@ class KubernetesApi:
                 if response.status == 409:
                     raise ConflictError(f"{method} {url}: written by another")
                 if response.status not in {200, 201}:
-                    meaning = _STATUS_TEXTS.get(response.status, "the API server does not do it")
+                    explanation = _STATUS_TEXTS.get(response.status, "the API server does not do it")
                     error = MissingError if response.status == 404 else ApiError
-                    raise error(f"{method} {url}: {meaning} ({response.status})")
-                answer = orjson.loads(await read_body(response, ANSWER_BYTES_MAX))
+                    raise error(f"{method} {url}: {explanation} ({response.status})")
+                result = orjson.loads(await read_body(response, ANSWER_BYTES_MAX))
         except CLIENT_ERRORS as error:
             raise ApiError(f"{method} {url}: {reason(error)}") from error
-        if not (isinstance(answer, dict) and isinstance(answer.get("metadata"), dict)):
+        if not (isinstance(result, dict) and isinstance(result.get("metadata"), dict)):
             raise ApiError(f"{method} {url}: the answer is no object")
-        return answer
+        return result

@@ -1,8 +1,8 @@
-"""Reads and writes one Lease in the Kubernetes API. `election` decides when to take it.
+"""Reads and writes one Lease in the Kubernetes API. The module `election` decides when to take the Lease.
 
-The agents create the Lease themselves, because some deployment tools, such as Argo CD, skip Leases. They use a PUT,
-which Kubernetes allows for creating a Lease. A PUT names its object, so the permissions to create, get and update can
-be restricted to this one Lease.
+The agents create the Lease themselves, because some deployment tools, such as Argo CD, skip Leases. They create it with
+a PUT, which Kubernetes allows for Leases. Unlike a POST, a PUT has the object's name in its path, so the permissions to
+create, get and update can be restricted to this one Lease.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class LeaseObject:
-    """The Lease of that name in the pod's namespace. All methods raise `mirror.p2p.discovery.kubernetes.ApiError`."""
+    """The Lease `name` in the pod's namespace. `read` and `write` raise `ApiError` if an API call fails."""
 
     def __init__(self, api: KubernetesApi, name: str) -> None:
         self._api = api

@@ -53,7 +53,7 @@ class LeaseSeed:
 
 
 def _addresses(holder: str) -> Sequence[str]:
-    """Return the holder as a seed if it is a valid address. Another program may have written anything there."""
+    """Return the holder as a seed if it is a valid address. Another program may have put any text in the Lease."""
     try:
         return tuple(seed for seed in read_addresses(holder) if seed == holder)  # agents always write their port
     except ValueError:

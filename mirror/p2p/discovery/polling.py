@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ASK_S: Final = RENEW_S
+"""The default time between two polls of a source, and the delay before a failed poll is retried."""
 
 
 class SeedError(Exception):
@@ -24,7 +25,7 @@ class Asked(Protocol):
 
     @property
     def must(self) -> bool:
-        """Whether this agent must poll even if other members do."""
+        """Whether this agent has to keep polling even when other members poll too, because it must renew a Lease."""
         ...
 
     async def ask(self, now: float) -> float:
