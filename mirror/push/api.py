@@ -1,8 +1,8 @@
-"""The push half of the OCI distribution API, in front of the client port's app, which answers all pulls.
+"""The push half of the OCI distribution API. It is middleware in front of the client port's app, which serves pulls.
 
-Docker and podman send credentials only if `/v2/` asks for them, so it does. The token endpoint also answers clients
-without credentials, which keeps their pulls working. Requests that are passed on still carry the token, so an app
-that mirrors registries needs `mirror.push.token_guard` in front of it.
+Docker and podman send credentials only if `/v2/` responds with a challenge, so this API sends one. The token endpoint
+also issues a token to clients without credentials, which keeps their pulls working. Requests that are passed to the
+wrapped app still carry the token, so an app that mirrors registries needs `mirror.push.token_guard` in front of it.
 
 Source: OCI distribution-spec 1.1, "Push" and "Content Management"; Docker's "Token Authentication Specification".
 """
@@ -55,9 +55,13 @@ if TYPE_CHECKING:
 TOKEN_PATH: Final = "/-/token"  # noqa: S105 (a path)
 _RESULTS: Final = ("pushed", "removed", "denied", "invalid", "full", "failed")
 UPLOADS_MAX: Final = 2048
-"""Unfinished uploads on one node. Docker may open one for each layer, and a job agent serves many clients."""
+"""The maximum number of unfinished uploads on one node. It is high because Docker may open an upload for each layer,
+and an agent for CI jobs serves many clients.
+"""
 BATCHED_UPLOADS_MAX: Final = 16
-"""While more uploads than this receive bytes, each writes its chunks at once. A batched one takes 4 MiB of memory."""
+"""The maximum number of active uploads that collect their chunks in batches, which takes 4 MiB of memory each. While
+more uploads are receiving bytes, all of them write each chunk as soon as it arrives.
+"""
 SILENCE_S_MAX: Final = 60.0
 """How long a client may send nothing in the middle of a request."""
 ABANDONED_S: Final = 600.0
@@ -66,8 +70,9 @@ ABANDONED_S: Final = 600.0
 _PATH: Final = re.compile(r"/v2/(?P<name>.+)/(?P<kind>blobs/uploads|blobs|manifests)/(?P<last>[^/]*)")
 _CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
 _SKIPS_LOGIN: Final = re.compile("containerd|buildkit")
-"""These clients log in only after a challenge, so their first HEAD gets one. Otherwise a push that ends after its HEAD
-would look like a pull, and containerd 1.6 hangs if its first challenge is for a manifest that it is uploading.
+"""Matches the User-Agent of clients that log in only after a challenge. Their first HEAD therefore gets a challenge.
+Otherwise a push that ends after its HEAD would look like a pull. Also, containerd 1.6 hangs if its first challenge is
+for a manifest that it is uploading.
 """
 
 log = logging.getLogger(__name__)
@@ -101,7 +106,7 @@ _REFUSED: Final[tuple[type[Exception], ...]] = (PushError, *_REFUSALS)
 
 @dataclass(slots=True)
 class _Session:
-    """An upload that spans several requests. `idle_since` is None while one of them runs."""
+    """An upload that spans several requests. `idle_since` is None while a request is writing to the upload."""
 
     repository: Repository
     upload: Upload
@@ -130,11 +135,13 @@ class PushApi:
         self._receiving = 0
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
-        """Middleware that answers pushes and leaves all other requests to `app`. It goes behind the loopback check."""
+        """Return middleware that answers pushes and leaves all other requests to `app`. Install it behind the check
+        that accepts only loopback clients.
+        """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
             response = None
-            if _is_ours(scope):
+            if _is_push_request(scope):
                 response = await self._answer(Request(scope, receive), self._route)
             elif scope["method"] == "HEAD":
                 response = await self._answer(Request(scope, receive), self._check_before_push)
@@ -143,7 +150,7 @@ class PushApi:
         return answer
 
     async def end_abandoned(self, now: float) -> None:
-        """Delete the uploads whose client has not come back. `now` is `time.monotonic`."""
+        """Delete the uploads that have had no request for `ABANDONED_S`. `now` is a value of `time.monotonic`."""
         for key, session in list(self._sessions.items()):
             if session.idle_since is not None and now - session.idle_since >= ABANDONED_S:
                 self._sessions.pop(key, None)
@@ -218,8 +225,9 @@ class PushApi:
     def _issue_token(self, http: Request, password: str) -> Response:
         if http.method != "GET":  # OAuth 2; clients fall back to GET
             raise PushError(404, "UNSUPPORTED", "request a token with GET")
-        # Docker sends its Docker Hub login to a mirror's token endpoint, and that must not fail a pull. And a client
-        # that only pulls gets no push token, so that its HEAD renews no image.
+        # A token request for pulls only always gets the anonymous token, for two reasons. Docker sends its Docker Hub
+        # login to a mirror's token endpoint, and that login must not fail a pull. Also, a HEAD with the push token
+        # would restart the image's expiry.
         scopes = " ".join(http.query_params.getlist("scope")).split()
         only_pulls = bool(scopes) and all(scope.endswith(":pull") for scope in scopes)
         if password and not (only_pulls or self._tokens.accepts(password)):
@@ -293,7 +301,7 @@ class PushApi:
         return _created(session.repository, "blobs", digest)
 
     async def _append(self, upload: Upload, body: AsyncGenerator[bytes]) -> None:
-        """Write a request body to an upload. With many uploads at once, flush after each chunk to limit memory."""
+        """Write a request body to an upload. With many active uploads, flush after each chunk to limit memory."""
         has_more = True
 
         async def some_chunks() -> AsyncGenerator[bytes]:
@@ -313,7 +321,7 @@ class PushApi:
 
     @asynccontextmanager
     async def _writing(self, key: str, body: AsyncGenerator[bytes]) -> AsyncGenerator[_Session]:
-        """Use a session for one request. A request that fails ends the upload."""
+        """Reserve a session for one request. If the request fails, the upload is aborted."""
         session = self._sessions[key]
         session.idle_since = None
         try:
@@ -369,7 +377,8 @@ class PushApi:
         return Response(status_code=202)
 
 
-def _is_ours(scope: Scope) -> bool:
+def _is_push_request(scope: Scope) -> bool:
+    """Whether this API answers the request by itself, without the wrapped app."""
     path: str = scope["path"]
     if path in {"/v2/", TOKEN_PATH}:
         return True
@@ -391,7 +400,7 @@ def _unauthorized(http: Request, token: str) -> PushError:
     problem = "pushing needs the push token" if token in {"", ANONYMOUS} else "this is not the cluster's push token"
     challenge = f'Bearer realm="http://{http.headers["host"]}{TOKEN_PATH}",service="skvaller"'
     if match := _PATH.fullmatch(http.scope["path"]):
-        actions = "pull,push" if _is_ours(http.scope) else "pull"
+        actions = "pull,push" if _is_push_request(http.scope) else "pull"
         challenge += f',scope="repository:{quote(match["name"], safe="/:")}:{actions}"'
     message = f"{problem}: log in with any user name and the output of `skvaller token` as the password"
     return PushError(401, "UNAUTHORIZED", message, {"WWW-Authenticate": challenge})
@@ -410,7 +419,7 @@ def _created(repository: Repository, kind: str, digest: Digest) -> Response:
 
 
 def _origin(http: Request) -> str:
-    """The client, for the log. A port-forward hides its address, so its program is named too."""
+    """Describe the client for the log. A port-forward hides the client's address, so the User-Agent is included."""
     address = f"{http.client.host}:{http.client.port}" if http.client else "a client"
     return f"{address} ({http.headers.get('user-agent', '')[:200]!r})"
 

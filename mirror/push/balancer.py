@@ -1,8 +1,9 @@
 """Moves images from this node to emptier ones, so that the cluster's capacity grows with its nodes.
 
-A push needs space on the node that receives it, and clients tend to use the same node every time. So that node passes
-a new image on to any node that is emptier. Other images move only to a node that is still emptier afterwards, so no
-image moves back and forth. One image moves at a time, and its copy here is dropped only when the new one is complete.
+A push needs space on the node that receives it, and clients tend to use the same node every time. The receiving node
+therefore moves a new image away if the target is emptier before the move. Other images move only if the target is still
+emptier after the move, so no image moves back and forth. One image moves at a time, and this node drops its copy only
+when the target's copy is complete.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 MARGIN_PERCENT: Final = 5
-"""A smaller difference between two nodes is not worth a move."""
+"""How many percentage points emptier another node must be. A smaller difference is not worth a move."""
 CANDIDATES_MAX: Final = 100
-"""How many of its largest images a node considers. Placing one takes a hash for each member."""
+"""How many of its largest images a node considers for a move. The number is limited because computing an image's
+placement takes one hash for each member.
+"""
 
 
 class Balancer:
@@ -60,6 +63,7 @@ class Balancer:
                     await self._changed.wait()
 
     def _next(self) -> Record | None:
+        """Publish this node's usage, and return the next image to move, or None."""
         usage = self._directory.usage()
         self._reports.publish_usage(usage)
         placement, held = self._reports.placement(), self._directory.records

@@ -1,9 +1,10 @@
 """The pushed blobs on this node, and the space that they take.
 
-A blob stays while something pins it: a record, or a copy that is being made. Without a pin it can stay for a limited
-time: until its manifest arrives, or as a part of a replaced image. Only such blobs are deleted early to free space.
+A blob stays while it is *pinned*, either by a record or by a copy that is being made. A blob without a pin stays for a
+limited time in two cases: an *uploaded* blob waits for its manifest, and a *spare* blob belongs to a replaced or
+dropped image. Only blobs without a pin are deleted early to free space.
 
-The bookkeeping changes on the event loop, and threads make the files follow it.
+The bookkeeping changes on the event loop. The files are created and deleted in threads.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ if TYPE_CHECKING:
 UPLOADED_S: Final = 3600.0
 """How long a blob waits for a manifest that lists it."""
 UPLOADED_S_MIN: Final = 300.0
-"""Replaces `UPLOADED_S` when the directory is full."""
+"""How long a blob waits for its manifest when the node needs the space. It applies instead of `UPLOADED_S`."""
 BLOBS_MAX: Final = 20_000
-"""Each blob is a gossip key, and a node has 65,536 keys for these and its store."""
+"""The maximum number of pushed blobs on a node. Each blob takes a gossip key, and a node has 65,536 keys for its pushed
+blobs and its store together.
+"""
 MOVE_S_MAX: Final = 30.0
 """How long a blob that does not fit waits for images that are moving to other nodes."""
 
@@ -54,9 +57,11 @@ class Blobs:
         self.bytes = 0
         self.sizes: dict[Digest, int] = {}
         self.manifests: set[Digest] = set()
-        """The blobs that are served as manifests: all that they list was pushed too."""
+        """The blobs that are served as manifests, because the objects that they list were pushed too."""
         self.hashed: dict[Digest, tuple[int, float]] = {}
-        """The ctime that each file had when it was last hashed, and when that was."""
+        """For each blob, its file's ctime in nanoseconds when it was last hashed, and the `clock` time of that
+        hashing.
+        """
         self._files = files
         self._clock = clock
         self._changed = changed
@@ -93,13 +98,13 @@ class Blobs:
             raise NoSpaceError(reason)
 
     async def measure(self) -> None:
-        """Ask the file system for its free space. If it does not say, a write reports the error."""
+        """Measure the file system's free space. A failure is ignored here, because the next write will report it."""
         with suppress(OSError):
             self._disk = await self._files.run(Disk.of, self._files.path)
             self._capacity = max(0, self.bytes + self._guard.available(self._disk).bytes)
 
     def shortage(self, size: int) -> str:
-        """Why `size` more bytes do not fit, as last measured; empty if they do."""
+        """Return the reason why `size` more bytes do not fit, or "" if they fit. Uses the last `measure`."""
         if self._files.problem:
             return self._files.problem
         if self.bytes + size > self.bytes_max:
@@ -115,7 +120,9 @@ class Blobs:
         return ""
 
     def usage(self, needed: Iterable[Digest]) -> Usage:
-        """How full the node is with only these blobs, by the limit that it will reach first."""
+        """Return how full the node would be with only the `needed` blobs, in bytes or in blob count, whichever is
+        higher.
+        """
         sizes, capacity = [self.sizes.get(each, 0) for each in needed], min(self._capacity, self.bytes_max)
         if not capacity or self._files.problem:
             return Usage(100, 0)
@@ -150,7 +157,10 @@ class Blobs:
         self._changed(digest, Kind.BLOB, True)
 
     async def adopt(self, file: Path, digest: Digest, size: int) -> None:
-        """Take a verified and synced upload with its reserved bytes. Do not cancel it. Raises `NoSpaceError`."""
+        """Move a verified and synced upload into place. Its reserved bytes now count for the blob.
+
+        The caller must not cancel this call. Raises `NoSpaceError`.
+        """
         async with self._naming:  # a file that is here may be damaged, so it is replaced
             changed_at = await self._files.change(lambda: file.replace(self._files.blob(digest)).stat().st_ctime_ns)
             self.bytes -= size
@@ -163,7 +173,7 @@ class Blobs:
         await self._files.delete(file)
 
     def note_hashed(self, digest: Digest, changed_at: int) -> None:
-        """Record that the blob's file, which has this ctime, was hashed just now."""
+        """Record that the blob's file was hashed just now. `changed_at` is the file's ctime in nanoseconds."""
         self.hashed[digest] = changed_at, self._clock()
 
     def approve(self, manifests: Iterable[Digest]) -> None:
@@ -176,7 +186,9 @@ class Blobs:
     # Keeping and deleting.
 
     def touch(self, digest: Digest) -> None:
-        """Keep a blob that is here for a manifest that is still to come."""
+        """Keep a blob for `UPLOADED_S` from now, so that a later manifest can list it. Ignores a blob that is
+        not here.
+        """
         if digest in self.sizes:
             self._uploaded[digest] = self._clock() + UPLOADED_S
 
@@ -209,7 +221,7 @@ class Blobs:
 
     @contextmanager
     def pinned(self, *digests: Digest) -> Iterator[Callable[[Digest], None]]:
-        """Pin blobs until the context ends. Yields a function that adds another."""
+        """Pin blobs until the context ends. Yields a function that pins a further blob until then."""
         pins = list(digests)
         self.pin(pins)
 
@@ -243,7 +255,7 @@ class Blobs:
         self.in_background(self._unlink(digest))
 
     def in_background(self, deletion: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Start a deletion that `settled` waits for."""
+        """Run a deletion as a task. `settled` waits for such tasks."""
         task = asyncio.create_task(deletion)
         self._background.add(task)
         task.add_done_callback(self._background.discard)

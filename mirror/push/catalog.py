@@ -1,19 +1,22 @@
 """The records of pushed images that nodes gossip, and which record wins for a name. Nothing here does I/O.
 
-A *record* maps a name to a digest. The record with the highest version wins, and every node remembers it, even when no
-copy is left: an older image is never served in place of a newer one. A removal or an expiry is a record without a
-digest (a *tombstone*). No clock decides whether a record is live.
+A *record* maps a name to a digest. The record with the highest version is the name's *winner*. Every node remembers the
+winner even when no copy is left, so an older image is never served in place of a newer one. A removal or an expiry is a
+record without a digest (a *tombstone*). A node never treats a record as expired just because its own clock says so.
 
-A version is a hybrid logical clock (Kulkarni et al., 2014): the time of the push in milliseconds, or more than the
-highest version that the node knows for the name. So a push beats every push that its node knows of, whatever the clocks
-say. Clocks only decide between the two sides of a partition.
+A version is a hybrid logical clock (Kulkarni et al., 2014). It is the time of the push in milliseconds, raised if
+necessary above the highest version that the node knows for the name. So a push beats every push that its node knows of,
+whatever the clocks say. Clocks only decide between pushes that did not know of each other, as in a partition.
 
-A node gossips *reports* about itself. Each is one key: `H` and the JSON array `[state, member, reason, record]`. All
-are in one group. Each blob that a node has is another key: `h` and the digest as in `mirror.p2p.cluster.keys`. A
-manifest has a second key, with `m`, once all the objects that it lists are there.
+A node gossips *reports* about itself. It uses these keys:
+
+- A report is `H` followed by the JSON array `[state, member, reason, record]`. All reports are in one gossip group.
+- A blob that the node has is `h` followed by the digest, encoded as in `mirror.p2p.cluster.keys`.
+- A manifest has a second key, which starts with `m`, once the node has the objects that the manifest lists.
 
 Agents of all releases compare whole records, so a record cannot get new fields. Further facts about an image are
-reports with new states, which older agents ignore. A *mark* is such a fact that every node remembers with the image.
+reports with new states, which older agents ignore. A *mark* is such a fact that every node remembers for as long as the
+image exists.
 """
 
 from __future__ import annotations
@@ -34,23 +37,30 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference
 
 NAME_CHARACTERS_MAX: Final = 300
-"""Registry, repository and tag together. A report has to fit into a gossip key of 1,024 bytes."""
+"""The maximum length of a name, with registry, repository and tag. A report has to fit into a gossip key of 1,024
+bytes.
+"""
 REASON_CHARACTERS_MAX: Final = 110
+"""The length at which a report's reason is cut off, so that the report fits into a gossip key."""
 IMAGES_MAX: Final = 2000
-"""Names in the whole cluster. Every node keeps all records in memory, and places them again when the members change."""
+"""The maximum number of image names in the whole cluster. Every node keeps all records in memory, and computes their
+placement again when the members change.
+"""
 TOMBSTONES_MAX: Final = 4000
+"""The number of newest tombstones that are remembered. Older ones are forgotten before `TOMBSTONE_S` has passed."""
 TOMBSTONE_S: Final = 90 * 86400
 """How long a removal or an expiry is remembered. A node that is away for longer can bring the image back."""
 REPLACED_S: Final = 600.0
 """How long a replaced image stays, for rollbacks and for pulls that have begun."""
 VERSION_STEP: Final = 10
-"""How far a push is above the version that it replaces. Changes that apply to one record only, such as its expiry, take
-the versions in between, so that they never beat a push."""
+"""The minimum difference between a push's version and the version that it replaces. Changes that apply to one record
+only, such as its expiry, take the versions in between, so that they never beat a later push.
+"""
 KEEPS_USED: Final = "keeps-used"
-"""A feature in an `ACCEPTS` report: the member never deletes an image by its own clock. Agents of 0.2.0 do."""
+"""A feature in an `ACCEPTS` report: the member never deletes an image by its own clock. Agents of 0.2.0 lack it."""
 COLLECTS: Final = "collects"
-"""A feature in an `ACCEPTS` report: the member votes on referrers, and places copies by `FILLED` and `MOVES`. Agents of
-0.3.0 do not.
+"""A feature in an `ACCEPTS` report: the member votes on the removal of referrers, and considers `FILLED` and `MOVES`
+reports when it places copies. Agents of 0.3.0 and earlier lack it.
 """
 _NUMBER_MAX: Final = 2**62
 
@@ -76,9 +86,13 @@ class Name:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One push or removal of a name. Times are seconds of Unix time, and `expires_at` is 0 for never.
+    """One push or removal of a name.
 
-    `size` counts the bytes of all objects of the image. `subject` is the manifest that this one refers to.
+    - `digest` is the image's root manifest, or None for a tombstone.
+    - `size` is the total size of the image's objects, in bytes.
+    - `subject` is the manifest that this image refers to, if it is a referrer.
+    - `pushed_at` and `expires_at` are seconds of Unix time. `expires_at` is 0 if the image never expires.
+    - `version` orders the records of a name. It is 0 for an offer.
     """
 
     name: Name
@@ -91,7 +105,9 @@ class Record:
 
     @property
     def order(self) -> tuple[int, bytes]:
-        """Sorts the records of a name, the winner last. Two with one version were pushed at the same time."""
+        """The sort key for the records of a name; the winner sorts last. The other fields break a tie between
+        versions.
+        """
         return self.version, orjson.dumps(self.to_json())
 
     def to_json(self) -> list[str | int]:
@@ -115,9 +131,11 @@ class State(Enum):
     """The kind of a report."""
 
     ACCEPTS = "accepts"
-    """The member keeps copies. It withdraws this when it is drained or shuts down. This report has no record."""
+    """The member keeps copies. It withdraws the report when it is drained or shuts down. The report has no record, and
+    its reason lists the member's features.
+    """
     OFFERS = "offers"
-    """A client is pushing this image to the member. The record has no version yet."""
+    """A client is pushing or removing this name through the member. The record has no version yet."""
     READY = "ready"
     """The member has all blobs of an offer."""
     HOLDS = "holds"
@@ -135,24 +153,26 @@ class State(Enum):
     FILLED = "filled"
     """The member reports its `Usage`, as two numbers in the report's reason. This report has no record."""
     MOVES = "moves"
-    """The member holds the image, and asks that another node take its place."""
+    """The member holds the image, and requests that another node hold it instead."""
     RETAINS = "retains"
-    """The member still has all blobs of this replaced image. This report and those below name no member."""
+    """The member still has all blobs of this replaced image. This report and the four kinds below name no member."""
     PLATFORMS = "platforms"
     """The reason lists the image's platforms, separated by commas."""
     SHARED = "shared"
-    """Version 0.2.0 stored the image. It served every manifest in all repositories, and pods may rely on that."""
+    """An agent of 0.2.0 stored the image. That release served every manifest in all repositories, and pods may rely on
+    this behaviour.
+    """
     ATTACHED = "attached"
     """The image is a referrer, and its repository has had the subject."""
     PINNED = "pinned"
-    """An archive named the image by its digest, so that name stays when an index lists the image."""
+    """An archive named the image by its digest. That name is kept even when a pushed index lists the image."""
 
 
 MARKS: Final = (State.SHARED, State.ATTACHED, State.PINNED)
 
 
 class Usage(NamedTuple):
-    """How many percent of its `capacity`, in bytes, a member needs for the images that it holds."""
+    """How full a member is. `capacity` is in bytes, and `percent` is the share that the member's images need."""
 
     percent: int
     capacity: int
@@ -160,7 +180,7 @@ class Usage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """One gossiped key."""
+    """One gossiped statement. `reason` is free text, whose use depends on `state`."""
 
     state: State
     member: str
@@ -188,13 +208,22 @@ class Report:
 
 
 def object_key(digest: Digest, kind: Kind = Kind.BLOB) -> bytes:
-    """The key that says that its owner has an object in its push directory. Every manifest is also a blob."""
+    """Return the gossip key with which a member advertises an object in its push directory. A manifest is advertised
+    under both kinds.
+    """
     return (b"h" if kind is Kind.BLOB else b"m") + content_key(digest)
 
 
 @dataclass(slots=True)
 class Copies:
-    """What the members report about one record or offer. `holders` includes the members that are `offering` it."""
+    """What the members report about one record or offer.
+
+    - `holders` lists the members that have its blobs, including those in `offering`.
+    - `offering`, `expiring` and `moving` list the members that report `OFFERS`, `EXPIRES` and `MOVES`.
+    - `platforms` is None until a member has reported the image's platforms.
+    - `declined` maps each member that could not make a copy to its reason.
+    - `reports` counts the reports, so that the entry can be deleted with the last of them.
+    """
 
     holders: list[str] = field(default_factory=list)
     offering: list[str] = field(default_factory=list)
@@ -213,11 +242,11 @@ class Catalog:
 
     def __init__(self) -> None:
         self.accepting: dict[str, str] = {}
-        """The members that keep copies, with their features."""
+        """The members that keep copies, each with its space-separated features."""
         self.usage: dict[str, Usage] = {}
         self.winners: dict[Name, Record] = {}
         self.revision = 0
-        """Grows when `winners` or the marks change."""
+        """A counter that increases when `winners` changes or a mark is added."""
         self._changed: dict[Name, None] = {}
         self._repositories: dict[Repository, dict[Name, Record]] = {}  # the winners that are images
         self._marks: dict[tuple[State, Repository, Digest | None], Record] = {}
@@ -253,13 +282,15 @@ class Catalog:
         return [each for each in recent if not self.is_removed_by_digest(each)]
 
     def is_removed_by_digest(self, record: Record, digest: Digest | None = None) -> bool:
-        """Whether a digest, by default the record's own, was removed from the repository after the record's push."""
+        """Whether `digest` was removed from the record's repository after the record was pushed. The default is the
+        record's own digest.
+        """
         digest = digest or record.digest
         last = self.winners.get(Name(record.name.repository, digest)) if digest else None
         return last is not None and last.digest is None and last.version > record.version
 
     def mark(self, mark: State, record: Record) -> None:
-        """Remember a fact about an image for as long as its repository has it, under any name."""
+        """Remember a mark for an image. The mark stays while the image's repository has its digest under any name."""
         if record.digest is not None and not self.has_mark(mark, record):
             self._marks[mark, record.name.repository, record.digest] = record
             self.touch(record.name)
@@ -274,7 +305,7 @@ class Catalog:
         return [(mark, record) for (mark, _, _), record in self._marks.items()]
 
     def touch(self, name: Name) -> None:
-        """Mark a name for review although its reports have not changed."""
+        """Add a name to the next result of `take_changed`, although its reports have not changed."""
         self._changed[name] = None
 
     def take_changed(self) -> dict[Name, None]:
@@ -295,11 +326,11 @@ class Catalog:
         return [each for each in self._copies.get(name, ()) if each.version and each != self.winners.get(name)]
 
     def is_forgotten(self, record: Record) -> bool:
-        """Whether it is a tombstone that is too old to be kept."""
+        """Whether the record is a tombstone that is too old to be kept."""
         return record.digest is None and record.pushed_at < self._horizon
 
     def stamp(self, record: Record, now: float, after: int = 0) -> Record:
-        """The record with a version that beats all known records of its name, and the version `after`."""
+        """Return the record with a new version, which is higher than `after` and than the name's current winner."""
         known = self.winners.get(record.name)
         return replace(record, version=max(int(now * 1000), max(after, known.version if known else 0) + VERSION_STEP))
 
@@ -369,7 +400,9 @@ class Catalog:
                 self._replaced[known] = None
 
     def age(self, now: float) -> None:
-        """Forget old tombstones and replaced images. A tombstone still wins while a member reports its name."""
+        """Forget old tombstones, old replaced images and the marks of images that are gone. An old tombstone stays the
+        winner while any member still has a report about its name.
+        """
         ages = ((record, since or now) for record, since in self._replaced.items())
         self._replaced = {record: since for record, since in ages if abs(now - since) < REPLACED_S}
         present = chain(self.winners.values(), self._replaced, *self._copies.values())
@@ -387,7 +420,7 @@ class Catalog:
 
 
 def _lists(copies: Copies, state: State) -> list[list[str]]:
-    """The lists that a report puts its member on."""
+    """Return the lists of `copies` in which a report with this state enters its member."""
     if state is State.OFFERS:
         return [copies.holders, copies.offering]
     if state in {State.READY, State.HOLDS}:

@@ -1,4 +1,4 @@
-"""The registry client of `skvaller load`, `save` and `remove`. It talks to one agent, and blocks."""
+"""The blocking registry client of `skvaller load`, `save` and `remove`. It talks to one agent."""
 
 from __future__ import annotations
 
@@ -24,14 +24,21 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Name
 
 SILENCE_S_MAX: Final = 60.0
+"""The default time after which a request fails if the agent neither sends nor accepts any bytes."""
 CONFIRM_S_MAX: Final = 3 * 3600.0
-"""The agent limits the wait for a second copy by the image's size. This only ends a wait for an agent that hangs."""
+"""The timeout for a request that waits until a push or a removal is confirmed. The agent has its own limit for that
+wait, based on the image's size, so this timeout is meant for an agent that hangs.
+"""
 CHUNK_BYTES: Final = 16 * 1024 * 1024
-"""A blob in a temporary copy is sent in chunks, and takes this much space twice."""
+"""The number of bytes per request when a blob is sent from an archive's temporary copy. Their space is freed after the
+request, so only this many bytes are in both the temporary copy and the agent's directory.
+"""
 
 
 class RegistryError(Exception):
-    """The agent refused or did not answer. `status` is 0 for the latter. `code` is the OCI error code, if any."""
+    """The agent refused a request or did not respond. `status` is the HTTP status, or 0 without one. `code` is the OCI
+    error code, if any.
+    """
 
     def __init__(self, message: str, status: int = 0, code: str = "") -> None:
         super().__init__(message)
@@ -40,7 +47,7 @@ class RegistryError(Exception):
 
 
 class RegistryClient:
-    """Talks to the agent at `url`. All methods raise `RegistryError`."""
+    """Talks to the agent at `url`. All methods can raise `RegistryError`."""
 
     def __init__(self, url: str, token: str = "", silence_s: float = SILENCE_S_MAX) -> None:
         self._url = url.rstrip("/")
@@ -72,11 +79,11 @@ class RegistryClient:
             return Digest.parse(response.headers["Docker-Content-Digest"])
 
     def open(self, repository: Repository, kind: Kind, digest: Digest) -> AbstractContextManager[HTTPResponse]:
-        """The bytes of an object, unverified."""
+        """Open an object for reading. Its bytes are not verified."""
         return self._send("GET", f"/v2/{repository}/{kind.value}/{digest}")
 
     def read(self, repository: Repository, kind: Kind, digest: Digest) -> bytes:
-        """A manifest or a configuration, verified."""
+        """Return the bytes of a manifest or a configuration, verified against the digest."""
         with self.open(repository, kind, digest) as response:
             try:
                 data = response.read(MANIFEST_BYTES_MAX)
@@ -94,8 +101,12 @@ class RegistryClient:
             raise RegistryError(f"{root}: {error}") from error
 
     def push_blob(self, repository: Repository, blob: Blob, sent: Callable[[int], None]) -> None:
-        """Upload a blob, and free its temporary space. `sent` is called with sizes. Also raises `ArchiveError`."""
-        # Given the size, the agent refuses early what does not fit. But a temporary blob frees space as it is sent.
+        """Upload a blob unless the cluster has it, and free the uploaded bytes in the archive's temporary copy.
+
+        `sent` is called with the size of each chunk that was sent. Raises `ArchiveError` as well as `RegistryError`.
+        """
+        # With `size`, the agent refuses a blob that does not fit before it is sent. The size is omitted for a blob in a
+        # temporary copy, because sending that blob frees disk space.
         step, query = (CHUNK_BYTES, "") if blob.release else (blob.size, f"&size={blob.size}")
         with self._send("POST", f"/v2/{repository}/blobs/uploads/?mount={blob.digest}{query}", b"") as response:
             if response.status == 201:
@@ -121,9 +132,10 @@ class RegistryClient:
     ) -> None:
         """Push a manifest, and wait until the push is confirmed.
 
-        An index that `is_partial` may list manifests that were not pushed. With `replaces`, the agent responds with 412
-        unless the name currently has that digest, or does not exist if it is "". A digest that `is_pinned` keeps its
-        own name when an index lists it.
+        - `is_partial` allows an index to list manifests that were not pushed.
+        - `replaces` is the digest that the name must currently have, or "" if the name must not exist. Otherwise the
+          agent responds with 412.
+        - `is_pinned` keeps a name that is a digest, even when a later index lists that digest.
         """
         query = ["partial=true"] * is_partial + ["pinned=true"] * is_pinned
         query += [f"replaces={replaces}"] * (replaces is not None)
@@ -132,7 +144,7 @@ class RegistryClient:
             pass
 
     def remove(self, name: Name) -> None:
-        """Remove a tag, or a digest with all its tags. The agent removes the referrers of what is then gone."""
+        """Remove a tag, or a digest with all its tags. The agent also removes the referrers that lose their subject."""
         with self._send("DELETE", f"/v2/{name.repository}/manifests/{name.reference}", timeout_s=CONFIRM_S_MAX):
             pass
 

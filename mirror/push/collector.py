@@ -1,8 +1,9 @@
-"""Garbage collection for pushed images: applies `mirror.push.lifetimes` to those that are replaced, removed or expired.
+"""Garbage collection for pushed images: applies `mirror.push.lifetimes` to replaced, removed and expired images.
 
-When a user removes an image, one node removes its referrers (signatures and the like) at once. In every other case two
-nodes must vote for the removal (`mirror.push.expiry`). A subject is always removed before its referrers, so that a
-failure never leaves an image unsigned.
+When a user removes an image, the node that got the request removes the image's referrers (signatures and the like) at
+once. Expired images and other referrers without a subject are removed by a vote, normally of two nodes
+(`mirror.push.expiry`). A subject is always removed before its referrers, so that a failure never leaves an image
+unsigned.
 """
 
 from __future__ import annotations
@@ -81,7 +82,11 @@ class Collector:
     # Replacing.
 
     async def review_untagged(self) -> None:
-        """Give this node's images that have lost their tag a record if they stay, and delete the removed ones."""
+        """Review this node's images that have lost their tag.
+
+        An image that containers use gets a record under its digest, unless the user removed that digest. An image whose
+        tag or digest was removed is then dropped from the replaced images.
+        """
         async with self._keeping:
             for record in list(self._directory.replaced):
                 catalog, manifests = self._reports.catalog, self._directory.manifests(record)
@@ -93,7 +98,9 @@ class Collector:
                     self._directory.discard(record)
 
     async def ending_soon(self) -> set[Record]:
-        """The referrers that stay only because a replaced image does. Raises `SourceError`."""
+        """Return the referrers that will be removed soon, because their subject is a replaced image. Raises
+        `SourceError`.
+        """
         catalog, ending = self._reports.catalog, set[Record]()
         for repository in sorted({each.name.repository for each in catalog.images() if follows_subject(each)}):
             if replaced := set(catalog.replaced_in(repository)):
@@ -108,6 +115,7 @@ class Collector:
             await self.review_untagged()
 
     async def _keep(self, record: Record) -> None:
+        """Save a record under the image's digest, unless the repository already has a name for that digest."""
         kept, objects = kept_record(record), self._directory.objects(record)
         listed = self._reports.catalog.in_repository(record.name.repository)
         if objects and all(each.digest != record.digest for each in listed):
@@ -121,7 +129,10 @@ class Collector:
     # Removing.
 
     async def before_removal(self, repository: Repository, records: list[Record], *, is_forced: bool) -> list[Image]:
-        """Collect the manifests of these records for `orphans`, because they cannot be read after the removal."""
+        """Collect the manifests of these records for `orphans`, because they cannot be read after the removal.
+
+        `is_forced` means that the images are removed even if containers use them.
+        """
         images = []
         for record in records if any(map(subject_of, self._repositories.records(repository))) else ():
             assert record.digest is not None
@@ -133,7 +144,10 @@ class Collector:
         return images
 
     async def orphans(self, repository: Repository, removed: list[Image]) -> list[Record]:
-        """Return the referrers to remove along with the `removed` images. If that is unknown, votes decide later."""
+        """Return the referrers to remove along with the `removed` images.
+
+        Returns an empty list if the repository's manifests cannot be read. A vote then removes the referrers later.
+        """
         manifests = {digest for image in removed for digest in image.manifests}
         records = self._repositories.records(repository) if removed else []
         referrers = [each for each in records if subject_of(each) in manifests]
@@ -145,7 +159,8 @@ class Collector:
             others = await self._images(repository, having=manifests | {each.digest for each in referrers})
         except SourceError:
             return []
-        # The referrers of other subjects count as named here. If they go too, the next round or the votes decide.
+        # The referrers of other subjects are treated as ordinary images here. If they lose their subject too, the
+        # caller's next call or a later vote removes them.
         others = [replace(each, is_attached=each.record in referrers) for each in others]
         stay = staying([*others, *(each for each in removed if each.is_used)])
         return [each for each in referrers if each not in stay]
@@ -153,7 +168,9 @@ class Collector:
     # Expiring, and referrers without a subject.
 
     async def _find_removable(self, placement: Placement, expired: Mapping[Record, bool]) -> None:
-        """Find the images that this node votes to remove. `expired` maps each expired one to whether it may be used."""
+        """Find the images that this node votes to remove. `expired` maps each expired image to whether it may be in
+        use.
+        """
         candidates: dict[Repository, list[Record]] = {}
         for each in placement.catalog.winners.values():
             if each.digest and (each in expired or follows_subject(each)) and placement.votes(self._reports.me, each):
@@ -170,7 +187,7 @@ class Collector:
         images, catalog = await self._images(repository), self._reports.catalog
         recent = {each.digest for each in catalog.replaced_in(repository)}  # these get their full time
 
-        def by_date(image: Image) -> Image:
+        def with_expiry(image: Image) -> Image:
             if image.record not in expired or image.record.name.reference in recent:
                 return image
             return replace(image, is_named=False, is_used=image.is_used or expired[image.record])
@@ -180,8 +197,8 @@ class Collector:
         stay = {each.record for each in referrers}
         listed = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
         if all(each.digest and self._repositories.knows(each.digest) for each in listed):  # a lost index may list any
-            stay &= staying([*subjects, *map(by_date, referrers)])
-        return stay | staying(map(by_date, subjects))
+            stay &= staying([*subjects, *map(with_expiry, referrers)])
+        return stay | staying(map(with_expiry, subjects))
 
     async def _vote(self) -> None:
         me, catalog = self._reports.me, self._reports.catalog
@@ -195,13 +212,13 @@ class Collector:
                     await self._directory.save(tombstone, ())
                 except NoSpaceError:  # the other voter writes it too
                     continue
-                why = "has lost its subject" if subject_of(record) else "has expired, and no container uses it"
-                log.info("%s %s; it is removed", name, why)
+                reason = "has lost its subject" if subject_of(record) else "has expired, and no container uses it"
+                log.info("%s %s; it is removed", name, reason)
 
     async def _images(self, repository: Repository, having: Set[Digest | None] | None = None) -> list[Image]:
-        """The images of a repository, with the replaced ones, whatever their dates are. Raises `SourceError`.
+        """Return a repository's images, including replaced and expired ones. Raises `SourceError`.
 
-        `having` selects the images that have one of these manifests.
+        If `having` is given, only the images that contain one of those manifests are returned.
         """
         found, catalog = await self._repositories.manifests(repository), self._reports.catalog
         found = [(record, below) for record, below in found if having is None or not having.isdisjoint(below)]
@@ -210,7 +227,8 @@ class Collector:
         for record, below in found:
             subject = subject_of(record)
             is_attached = subject is not None and catalog.has_mark(State.ATTACHED, record)
-            # Releases without marks left referrers behind. The tombstone of the subject shows that it was here.
+            # Earlier releases set no marks, and left referrers behind. A tombstone for the subject also proves that the
+            # repository has had the subject.
             if subject and not is_attached and (subject in present or catalog.is_removed_by_digest(record, subject)):
                 catalog.mark(State.ATTACHED, record)
                 is_attached = True

@@ -24,17 +24,21 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 OFFERS_PER_STEP: Final = 32
-"""With more pushes and removals than this under way, each checks for its confirmation less often."""
+"""Each time the number of names with a push or removal under way grows by this much, the interval at which they poll
+for confirmation grows by one step.
+"""
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
 
 
 class UnconfirmedError(UnavailableError):
-    """No second node took the image in time. The message says whether the name has changed."""
+    """A push or a removal was not confirmed by a second node. The message says whether the name has changed."""
 
 
 class MovedError(Exception):
-    """A push was meant to replace a certain image, but the name now has another one. Nothing was changed."""
+    """A push was meant to replace a certain image, but the name now has another one. The push did not change
+    the name.
+    """
 
 
 class Commits:
@@ -68,8 +72,11 @@ class Commits:
             raise NoSpaceError(reason)
 
     def last_push_ms(self, name: Name) -> int:
-        """Return the version of a tag's newest push according to the tag facts, or 0 if none or if it was removed."""
-        answer = self._last_answer(name)
+        """Return the version of a tag's newest push, according to the gossiped tag facts (`mirror.p2p.cluster.tags`).
+
+        Returns 0 if no push is known or if the tag was removed.
+        """
+        answer = self._last_push_fact(name)
         return answer.at_ms if answer is not None and answer.digest is not None else 0
 
     async def commit(
@@ -80,14 +87,18 @@ class Commits:
         renews: Record | None = None,
         replaces: str | None = None,
     ) -> list[str]:
-        """Push an image, whose objects are here and pinned. Returns the nodes that have the record.
+        """Commit the push of an image, whose `objects` are here and pinned. Return the nodes that have the record.
 
-        A push that `renews` a record changes nothing, and returns no nodes, if the name has another record by then.
-        `replaces` is the digest that the name must currently have, or "" if it must not exist. Raises `MovedError`,
-        `UnconfirmedError`, and what `Directory.save` raises.
+        - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
+        - `renews` is the record whose expiry this push restarts. If the name has another record by then, the name stays
+          unchanged and the result is empty.
+        - `replaces` is the digest that the name must currently have, or "" if the name must not exist.
+
+        Raises `MovedError`, `UnconfirmedError`, and what `Directory.save` raises.
         """
         async with self._offering(offer):
-            # The version is chosen only now, so it would beat whatever the client pushed after it gave up.
+            # The version is chosen only now. An abandoned push would therefore beat a push that the client made after
+            # it gave up.
             if is_abandoned is not None and await is_abandoned():
                 raise UnconfirmedError(f"the client did not wait for a second copy; {_UNCHANGED}")
             if replaces is not None:
@@ -105,9 +116,9 @@ class Commits:
             return await self._confirmation(record, _CHANGED)
 
     async def remove(self, name: Name, only: Digest | None, after: int = 0) -> None:
-        """Remove a name. With `only`, remove it only if it has that digest.
+        """Remove a name. If `only` is given, remove the name only if it currently has that digest.
 
-        `after` is as for `record`. Raises `UnconfirmedError` and `NoSpaceError`.
+        Without `only`, the tombstone gets a version higher than `after`. Raises `UnconfirmedError` and `NoSpaceError`.
         """
         offer = Record(name, None, pushed_at=int(self._now()))
         async with self._offering(offer):
@@ -127,14 +138,16 @@ class Commits:
 
         The new version is higher than `after`, and than an earlier removal of the image's digest or its subject.
         """
-        answer = self._last_answer(offer.name)
+        answer = self._last_push_fact(offer.name)
         digests = (Name(offer.name.repository, each) for each in (offer.digest, subject_of(offer)) if each)
         related = [each.version for each in map(self._reports.catalog.winners.get, digests) if each]
         after = max(after, answer.at_ms if answer else 0, *related)
         return await self._save(self._reports.catalog.stamp(offer, self._now(), after), objects)
 
     async def end(self, record: Record) -> Record:
-        """Save a tombstone that beats this record and its renewal, but no later push, even one not known here yet."""
+        """Save a tombstone for exactly this record. The tombstone beats the record and its renewal, but loses to any
+        later push, even one that this node does not know yet.
+        """
         return await self._save(Record(record.name, None, pushed_at=int(self._now()), version=record.version + 2), ())
 
     async def _save(self, record: Record, objects: Collection[Digest]) -> Record:
@@ -143,9 +156,10 @@ class Commits:
 
     @asynccontextmanager
     async def _offering(self, offer: Record) -> AsyncIterator[None]:
-        """Gossip an offer until the context ends. The context begins when a second node is ready.
+        """Gossip an offer until the context ends. The context is entered once the offer is confirmed by a second node.
 
-        A ready node has reported all that it holds, so by then this node knows the name's last confirmed push.
+        A node that is ready has also reported all records that it holds. So by then this node knows the name's last
+        confirmed push.
         """
         await self._reports.joined.wait()
         if self._handover.is_leaving:
@@ -160,7 +174,7 @@ class Commits:
             self._publish(offer.name)
 
     async def _pause(self) -> None:
-        """All waiting clients wake at the same moment, so the catalog is brought up to date once for them."""
+        """Sleep until the next poll. All waiting requests wake at the same moment, so they share one catalog update."""
         step_s = self._timing.poll_s / 2 * (1 + len(self._offers) // OFFERS_PER_STEP)
         await asyncio.sleep((round(monotonic() / step_s) + 1) * step_s - monotonic())
 
@@ -169,6 +183,10 @@ class Commits:
         self._reports.publish(name, "offers", [Report(State.OFFERS, self._reports.me, each) for each in offers])
 
     async def _confirmation(self, record: Record, outcome: str) -> list[str]:
+        """Wait until a record or an offer is confirmed or superseded, and return its holders that keep copies.
+
+        `outcome` is appended to the message of an error, and says whether the name has changed.
+        """
         limit_s = self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s
         deadline = monotonic() + limit_s
         while True:
@@ -187,7 +205,7 @@ class Commits:
                 raise UnconfirmedError(f"no other node took a copy within {limit_s:.0f} s{reasons}; {outcome}")
             await self._pause()
 
-    def _last_answer(self, name: Name) -> Fact | None:
+    def _last_push_fact(self, name: Name) -> Fact | None:
         if not isinstance(name.reference, Tag):
             return None
         answer = self._tags.known(name.repository, name.reference, self._now()).answer

@@ -22,11 +22,15 @@ if TYPE_CHECKING:
     from mirror.push.timing import Timing
 
 REPAIRS_AT_ONCE: Final = 4
-"""Images that this node copies at a time. Offers are not counted, because a client waits for them."""
+"""The maximum number of images that this node copies at a time. Copies for an offer are exempt, because a client is
+waiting for them.
+"""
 SILENT_RETRIES: Final = 2
-"""How often a download is tried again before the node declines. A node that has just joined is not yet known to all."""
+"""How many times a failed download is retried before the node reports that it declines. The first attempts can fail
+because other members do not yet know a node that has just joined.
+"""
 RETRIES_PER_S_MAX: Final = 10
-"""Limits the retries of a full node that has declined many images."""
+"""The approximate maximum rate of retries, over all images. It matters on a full node that has declined many images."""
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +60,11 @@ class Copier:
         self._repairs = asyncio.Semaphore(REPAIRS_AT_ONCE)
 
     def copy_only(self, name: Name, wanted: list[Record], offers: list[Record], tasks: asyncio.TaskGroup) -> None:
-        """Start the copies of a name that are wanted, and end the others."""
+        """Start copying the `wanted` records and offers of a name, and cancel the name's other copy tasks.
+
+        `offers` are all current offers for the name. This node keeps reporting that it is ready for an offer while the
+        offer is among them.
+        """
         copies, digests = self._copies.pop(name, {}), {each.digest for each in wanted}
         offered = {each.digest for each in copies if not each.version}
         for record, copy in list(copies.items()):
@@ -71,7 +79,7 @@ class Copier:
         for record in wanted:
             if record not in copies:
                 copy = copies[record] = _Copy()
-                # The blobs of an offer are here when its record comes, so that does not wait behind repairs.
+                # A record that follows an offer does not wait behind repairs, because its blobs are already here.
                 is_awaited = not record.version or record.digest in offered
                 copy.task = tasks.create_task(self._copy(record, copy, is_awaited=is_awaited))
         if copies:
@@ -87,7 +95,11 @@ class Copier:
         self._reports.publish(name, "copies", reports)
 
     async def _copy(self, record: Record, copy: _Copy, *, is_awaited: bool) -> None:
-        """Try until the copy is made, or cancelled. A node goes on trying after it has declined."""
+        """Retry until the copy is made or the task is cancelled, also after this node has declined.
+
+        An offer that is declined because of a wrong clock is not retried. `is_awaited` means that a client waits for
+        the copy.
+        """
         if not record.version and (problem := clock_problem(record, self._now())):
             self._decline(record, copy, problem)
             await asyncio.Event().wait()

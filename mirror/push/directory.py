@@ -1,8 +1,8 @@
 """The records of the pushed images that this node holds on disk. Each record pins the blobs of its image.
 
 An image that loses its tag is not deleted at once. It stays in `replaced` for `REPLACED_S`, or until the node needs the
-space. `mirror.push.collector` may end that period early or give the image a new record. A restart begins the period
-again, so that it does not depend on the wall clock.
+space. `mirror.push.collector` may end that period early or give the image a new record. The period is not measured with
+the wall clock, so it begins again when the agent restarts.
 """
 
 from __future__ import annotations
@@ -48,11 +48,13 @@ class Directory:
         self.reader = Reader(files, self.blobs, clock, self._lose)
         self.records: dict[Name, Record] = {}
         self.broken: dict[Name, Record] = {}
-        """The records on the disk that lack a blob."""
+        """The records that are on the disk but lack one of their blobs."""
         self.replaced: dict[Record, float] = {}
         """The images that have lost their tag, and until when each stays."""
         self.removed: set[Record] = set()
-        """Those among them whose tag was removed. They only wait for the collector."""
+        """The images in `replaced` whose tag was removed rather than moved. They stay only until the collector reviews
+        them.
+        """
         self.is_draining = False
         self._clock = clock
         self._stored: dict[Record, Stored] = {}
@@ -60,11 +62,13 @@ class Directory:
         self._locks: WeakValueDictionary[Name | None, asyncio.Lock] = WeakValueDictionary()
 
     def watch(self, watcher: Callable[[Name], None]) -> None:
-        """Have a function called with each name that changes in `records` or `replaced`."""
+        """Register a function that is called with each name that changes in `records` or `replaced`."""
         self._watchers.append(watcher)
 
     async def load(self) -> Contents:
-        """Create or read the directory, and return what is new to this agent. A failure sets `files.problem`."""
+        """Create or read the directory, and return its contents. Once it has been read, later calls return empty
+        contents. A failure sets `files.problem`.
+        """
         found = await self.files.open()
         if found is None:
             return Contents()
@@ -97,15 +101,19 @@ class Directory:
         self.files.close()
 
     def begin(self, algorithm: str = "sha256") -> Upload:
-        """Start a blob. It is hashed with `algorithm` on its way, and read again if its digest has another."""
+        """Start the upload of a blob. The bytes are hashed with `algorithm` as they arrive. If the blob's digest turns
+        out to use another algorithm, the file is read and hashed again.
+        """
         return Upload(self.files, self.blobs, algorithm)
 
     def objects(self, record: Record) -> Collection[Digest]:
-        """The blobs of a record that this node holds or has replaced; none for any other."""
+        """Return the objects of a current or replaced record on this node. The result is empty for any other record."""
         return self._stored[record].objects.keys() if record in self._stored else ()
 
     def manifests(self, record: Record) -> Collection[Digest]:
-        """The manifests among them. For any other record, only its root is known."""
+        """Return the manifests of a current or replaced record on this node. For any other record, return only its
+        root.
+        """
         if record in self._stored:
             return self._stored[record].manifests
         return [record.digest] if record.digest else []
@@ -119,7 +127,7 @@ class Directory:
         return self.blobs.usage(needed)
 
     async def save(self, record: Record, objects: Iterable[Digest]) -> None:
-        """Write a record, whose objects are here and pinned, unless it or a newer one is here.
+        """Write a record, unless this node already has it or a newer one. The `objects` must be here and pinned.
 
         Raises `NoSpaceError`, and `NotFoundError` if an object was found damaged in the meantime.
         """
@@ -139,9 +147,11 @@ class Directory:
         self._sweep_blobs()
 
     async def drop(self, record: Record, winner: Record, *, at_once: bool = False) -> None:
-        """Delete a record that has lost to `winner`, or a spare copy of `winner`. Raises `NoSpaceError`.
+        """Delete this node's copy of `record`. Raises `NoSpaceError`.
 
-        Unless `at_once`, the blobs of a spare copy stay for a while, because the next build needs most of them.
+        `winner` is the name's current record. It either supersedes `record`, or is `record` itself if enough other
+        nodes have a copy. The blobs stay for `REPLACED_S`, because the next build usually needs most of them. That does
+        not apply with `at_once`, or if `winner` is a tombstone.
         """
         async with self._writing(record.name):
             if record in {self.records.get(record.name), self.broken.get(record.name)}:
@@ -170,22 +180,25 @@ class Directory:
         self.blobs.sweep()
 
     async def save_names(self, records: list[Record], marks: list[tuple[State, Record]]) -> None:
-        """Remember the newest record of every name for the next `load`. Raises `NoSpaceError`."""
+        """Write the newest record of every name, and the marks, to disk for the next start. Raises `NoSpaceError`."""
         async with self._writing(None):
             await self.files.change(self.files.write_names, records, marks)
 
     async def set_draining(self, is_draining: bool) -> None:
-        """Set `is_draining`, also for the next start if the directory can be written."""
+        """Set `is_draining`. If the directory can be written, the value also survives a restart."""
         self.is_draining = is_draining
         with suppress(NoSpaceError):
             await self.files.change(self.files.write_draining, is_draining)
 
     def _writing(self, name: Name | None) -> asyncio.Lock:
-        """The lock of one file. Different files are written at once, so that the disk can combine their syncs."""
+        """Return the lock for a name's record file, or for the `names` file if `name` is None.
+
+        Different files are written concurrently, so that the disk can combine their syncs.
+        """
         return self._locks.setdefault(name, asyncio.Lock())
 
     def _untagged_by(self, winner: Record) -> Stored | None:
-        """The image on this node that loses its tag to a record."""
+        """Return the image on this node that loses its tag to `winner`, if there is one."""
         held = self.records.get(winner.name)
         if held is None or held.digest in {None, winner.digest} or not isinstance(held.name.reference, Tag):
             return None
@@ -224,7 +237,7 @@ class Directory:
             self.blobs.unpin(self._stored.pop(record).objects)
 
     def _lose(self, digest: Digest) -> None:
-        """Give up the copies that need a damaged blob. Their other blobs stay for the repair."""
+        """Mark the copies that need a damaged blob as broken. Their other blobs are kept for the repair."""
         for record in [each for each in self.records.values() if digest in self.objects(each)]:
             self.blobs.keep_spare(self.objects(record), UPLOADED_S)
             self._forget(record.name)
@@ -232,7 +245,9 @@ class Directory:
             self._notify(record.name)
 
     def _sweep_blobs(self) -> None:
-        """Delete unused blobs, but keep those of replaced images, which the image that just went may have shared."""
+        """Delete unused blobs. Those of replaced images are protected first, because a deleted image may have shared
+        them.
+        """
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())
         self.blobs.sweep()

@@ -1,7 +1,7 @@
 """The endpoint behind `skvaller drain`, on the client port. It needs the push token.
 
-`POST` makes the node stop keeping copies and may be repeated. `DELETE` undoes that. Both answer with the names that
-still depend on this node, and whether it is safe to delete the node.
+`POST` makes the node stop keeping copies, and may be repeated. `DELETE` makes it keep copies again. Both respond with
+the names that still have too few copies on other nodes, and with whether it is safe to delete this node.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class DrainApi:
         self._tokens = tokens
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
-        """Middleware that leaves all other requests to `app`. It goes behind the loopback check."""
+        """Return middleware that answers drain requests and leaves all others to `app`. Install it behind the check
+        that accepts only loopback clients.
+        """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
             is_ours = scope["path"] == DRAIN_PATH and scope["method"] in {"POST", "DELETE"}

@@ -1,12 +1,13 @@
 """Tracks which pushed images are in use, and decides when nodes agree that an image has expired.
 
 - One node's clock is not trusted. A node *votes* for an expiry when its own clock is past the date and it has seen no
-  use for `UNUSED_S`. Two votes create an ordinary tombstone. A node decides alone only after a long time without other
-  nodes and with a steady clock.
-- A replaced image that containers use gets a record under its digest, which is already due. So the same rule removes
-  it.
-- The dates in a record come from the node that received the push. The node that confirms it compares them with its own
-  clock.
+  use for `UNUSED_S`. Two votes create an ordinary tombstone.
+- A single vote is enough if the node has never known other members, or has been alone for `ALONE_S`. In both cases its
+  clock must not have jumped within `STEADY_S`.
+- A replaced image that containers use gets a record under its digest, which expires `UNUSED_S` after the original push.
+  So the same vote removes it once it is no longer used.
+- The dates in a record come from the node that received the push. A node that confirms the push compares them with its
+  own clock.
 
 `mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
 an image in many ways.
@@ -30,19 +31,25 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Record
 
 UNUSED_S: Final = 600
-"""How long an image counts as used after its last container, or after this agent's start. It covers a pod that moves to
-another node, and the restart of the agent that reports the use."""
+"""How long an image counts as used after its last container has ended, or after this agent's start. The delay covers a
+pod that moves to another node, and a restart of the agent that reports the use.
+"""
 ALONE_S: Final = 86400.0
 """How long a node that has known others has to be alone before its own vote is enough."""
 STEADY_S: Final = 3600.0
 """How long a node that is alone waits after a jump of its clock before its own vote is enough."""
 SKEW_S_MIN: Final = 60.0
+"""The clock difference between two nodes that is always tolerated. A larger change of this node's clock is a jump."""
 SKEW_S_MAX: Final = 86400.0
-"""Two clocks agree if they differ by at most a tenth of the image's lifetime, clamped to these limits."""
+"""The largest clock difference that is ever tolerated. Between the two limits, two clocks may differ by a tenth of the
+image's lifetime.
+"""
 
 
 class Expiry:
-    """This node's view of time and use. `now` is Unix time, and `monotonic` is this node's steady clock."""
+    """This node's view of time and of the images in use. In all methods, `now` is Unix time and `monotonic` is the time
+    of this node's monotonic clock.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -54,7 +61,9 @@ class Expiry:
         self._decides_alone_at = math.inf
 
     def start(self, now: float, monotonic: float, *, has_met: bool) -> None:
-        """The node has joined. `has_met` says whether it knew other members before."""
+        """Start the timers once the node has joined. `has_met` is whether the node knew other members before
+        its start.
+        """
         self._monotonic = self._started_at = monotonic
         self._offset = now - monotonic
         self._decides_alone_at = monotonic + (ALONE_S if has_met else 0)
@@ -100,14 +109,19 @@ class Expiry:
 
 
 def kept_record(replaced: Record) -> Record:
-    """The record that keeps a replaced image. All its holders compute the same one."""
+    """Return the record that keeps a replaced image under its digest. All holders of the image compute the same
+    record.
+    """
     assert replaced.digest is not None
     name = Name(replaced.name.repository, replaced.digest)
     return replace(replaced, name=name, expires_at=replaced.pushed_at + UNUSED_S)
 
 
 def clock_problem(offer: Record, now: float) -> str:
-    """Why this node does not confirm the dates of an offer; empty if it does, or if they do not matter."""
+    """Return the reason to decline an offer whose date differs too much from this node's clock, or "" if there is none.
+
+    The date of an image that never expires is not checked.
+    """
     if offer.digest is not None and not offer.expires_at:
         return ""
     tenth_s = (offer.expires_at - offer.pushed_at) / 10 if offer.expires_at else math.inf

@@ -23,13 +23,17 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 SOURCES_MAX: Final = 3
-"""How many holders are tried for a blob that breaks off or has wrong bytes."""
+"""The maximum number of holders that are tried for a blob whose download breaks off or has wrong bytes."""
 
 log = logging.getLogger(__name__)
 
 
 class Fetcher:
-    """`holders` is the source of the blobs in other nodes' push directories, and `runtimes` that of all stores."""
+    """Downloads pushed objects from other nodes into this node's directory.
+
+    `holders` serves the blobs in other nodes' push directories. `runtimes` serves the blobs in the nodes' stores, which
+    have them if they have pulled the image.
+    """
 
     def __init__(
         self, node: Node, reports: Reports, directory: Directory, holders: Source, runtimes: Source | None
@@ -51,11 +55,15 @@ class Fetcher:
         partial: bool = False,
         from_runtimes: bool = False,
     ) -> dict[Digest, int]:
-        """Fetch the objects of an image that this node lacks, and return the sizes of all of them.
+        """Fetch the objects of an image that this node lacks, and return the sizes of all the image's objects.
 
-        Foreign layers may be missing, unless `foreign_too`. The manifests that an index lists may be missing if
-        `partial`. `from_runtimes` is for repairs only: a push must not reach what was never pushed.
-        Raises `NotFoundError` if no node has one of them, another `SourceError`, or `InvalidManifestError`.
+        - `pin` is called with each object's digest, so that the caller can keep the object.
+        - `foreign_too` also requires foreign layers (layers with external URLs). Otherwise they may be missing.
+        - `partial` allows an index to list manifests that no node has.
+        - `from_runtimes` also uses the nodes' stores. It is for repairs only, because a push must not get access to
+          blobs that were never pushed.
+
+        Raises `NotFoundError` if no node has a required object, another `SourceError`, or `InvalidManifestError`.
         """
 
         def exists(digest: Digest, kind: Kind = Kind.BLOB) -> bool:
@@ -91,7 +99,9 @@ class Fetcher:
         return sizes
 
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
-        """The objects of a record, from its holders, or else from the nodes that have pulled the image."""
+        """Fetch the objects of a record and return their digests. They come from the record's holders, or else from
+        nodes that have pulled the image.
+        """
         if record.digest is None:
             return ()
         repository, root = record.name.repository, record.digest
@@ -112,7 +122,7 @@ class Fetcher:
         return self._runtimes is not None and (self._node.holds(key) or bool(self._node.holders(key, 1)))
 
     async def _fetch(self, request: Request, from_runtimes: bool) -> None:
-        """Get a blob from another node unless it is here. One task fetches it for all images that need it."""
+        """Download a blob unless it is already here. Concurrent calls for the same blob wait for one download."""
         digest = request.digest
         while (other := self._fetching.get(digest)) is not None:
             await other.wait()

@@ -50,11 +50,13 @@ log = logging.getLogger(__name__)
 
 
 class NoSpaceError(SourceError):
-    """The image cannot be stored. Nothing was changed."""
+    """This node or the cluster cannot store the image, because it lacks space or cannot write to the directory."""
 
 
 class Stored(NamedTuple):
-    """The content of a record's file."""
+    """The content of a record's file. `objects` has the size of each object, and `manifests` says which are
+    manifests.
+    """
 
     record: Record
     objects: dict[Digest, int]
@@ -63,7 +65,13 @@ class Stored(NamedTuple):
 
 @dataclass(slots=True)
 class Contents:
-    """What an agent finds in the directory at its start. `known` are all records that the node remembers."""
+    """What an agent finds in the directory at its start.
+
+    - `sizes` has the size of each blob.
+    - `held` and `replaced` are the files in `records/` and `replaced/`.
+    - `known` lists all records that the node remembers, including those of which it has no copy.
+    - `marks` lists the marks that it remembers (`mirror.push.catalog`).
+    """
 
     sizes: dict[Digest, int] = field(default_factory=dict)
     held: list[Stored] = field(default_factory=list)
@@ -74,7 +82,7 @@ class Contents:
 
 
 class Files:
-    """The directory at `path`. Without `threads`, the event loop's threads do the work."""
+    """The directory at `path`. File calls run in `threads`, or in the event loop's default executor if that is None."""
 
     def __init__(self, path: Path, threads: Executor | None = None) -> None:
         self.path = path
@@ -85,7 +93,9 @@ class Files:
         self._is_read = False
 
     async def open(self) -> Contents | None:
-        """Create and lock the directory. The first call that can read it returns its contents."""
+        """Create and lock the directory. The first call that can read it returns its contents, and other calls return
+        None.
+        """
         problem, contents = "", None
         try:
             await self.run(self._prepare)
@@ -109,11 +119,13 @@ class Files:
         self._lock, self.problem = None, "the agent is shutting down"
 
     async def run(self, work: Callable[..., T], *arguments: object) -> T:
-        """Make file calls in a thread. Raises `OSError`."""
+        """Run `work(*arguments)`, which makes file calls, in a thread. Raises `OSError`."""
         return await begin_in_thread(self.threads, partial(work, *arguments))
 
     async def change(self, work: Callable[..., T], *arguments: object) -> T:
-        """Make file calls that write, in a thread. Raises `NoSpaceError`."""
+        """Run `work(*arguments)`, which writes files, in a thread. Raises `NoSpaceError` instead of `OSError`, and also
+        if `problem` is set.
+        """
         if self.problem:
             raise NoSpaceError(self.problem)
         try:
@@ -139,10 +151,11 @@ class Files:
         return self.path / "replaced" / f"{self.record(record.name).name}-{record.version}"
 
     def temporary(self) -> Path:
-        """A new name for an upload."""
+        """Return a new, unique path in `uploads/`."""
         return self.path / "uploads" / secrets.token_hex(16)
 
-    # These block. Small files do not ask the disk guard: a removal has to work on a full node.
+    # The methods below block. They write small files without checking the disk guard's reserve, because a removal has
+    # to work on a full node.
 
     def write_record(self, stored: Stored, file: Path) -> None:
         """Write a record. Several threads may do so, each for another file."""
@@ -172,7 +185,8 @@ class Files:
         """Raises `BlockingIOError` if another agent has the lock, and other `OSError`s."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._lock is None:
-            # A file, because NFS cannot lock a directory. The inode tells a copy with hard links from its original.
+            # The lock is a file, because NFS cannot lock a directory. Its name contains the directory's inode, so that
+            # a hard-linked copy of the directory does not share the lock.
             file = self.path / f"lock-{self.path.stat().st_ino}"
             self._lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -210,14 +224,16 @@ class Files:
 
 
 def cannot_write(error: OSError) -> str:
-    """A failure of the disk, as a reason that can be gossiped."""
+    """Describe a disk error in a text that can be gossiped as the reason for declining a copy."""
     if isinstance(error, disk.NoSpaceError):
         return f"push_dir has {error}"
     return f"push_dir cannot be written: {in_words(error, with_file=False)}"
 
 
 def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary: Path, file: Path) -> None:
-    """Write a document with a checksum of its `covered` part. A power cut leaves the old file or the new one."""
+    """Write a document atomically, with a checksum of `covered(document)`. A power cut leaves the old file or the new
+    one.
+    """
     try:
         temporary.write_bytes(orjson.dumps(document | {"checksum": str(Digest.of(orjson.dumps(covered(document))))}))
         _sync(temporary)
@@ -229,7 +245,9 @@ def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary:
 
 
 def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
-    """Read what `_seal` wrote, and say whether it has a checksum. Only the files of 0.2.0 have none."""
+    """Read and verify a file that `_seal` wrote. Return the document, and whether it had a checksum. Only the files of
+    0.2.0 have none.
+    """
     document = orjson.loads(file.read_bytes())
     checksum = document.pop("checksum", None)
     if checksum is not None and checksum != str(Digest.of(orjson.dumps(covered(document)))):
@@ -238,7 +256,9 @@ def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
 
 
 def _unverifiable(document: Any) -> object:
-    """Return the fields of a record that need the checksum. The file's name covers the name, and blobs the digests."""
+    """Return the fields of a record file that need the checksum. The image's name is verified by the file's name
+    instead, and the digests by the blobs.
+    """
     return document["record"][4:], list(document["objects"].values())
 
 
@@ -246,7 +266,8 @@ def _read_record(document: Any) -> Stored:
     record = Record.from_json(document["record"])
     objects = {Digest.parse(digest): size for digest, size in document["objects"].items()}
     if record.expires_at and not objects:
-        # 0.2.0 expired it by its own clock. The version stays, so a node that still has the image wins the tie.
+        # An agent of 0.2.0 expired the image by its own clock. The tombstone keeps the record's version, so that the
+        # record of a node that still has the image wins the tie.
         record = Record(record.name, None, pushed_at=record.expires_at, version=record.version)
     manifests = [Digest.parse(digest) for digest in document["manifests"]]
     if any(digest is not None and digest not in objects for digest in (record.digest, *manifests)):

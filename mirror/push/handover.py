@@ -21,7 +21,10 @@ log = logging.getLogger(__name__)
 
 
 class Handover:
-    """Without `keeps_copies` the node accepts pushes, and has an image only until other nodes hold it."""
+    """Announces whether this node keeps copies, and waits for other nodes to take them over.
+
+    If `keeps_copies` is false, the node still accepts pushes, but it has an image only until other nodes hold it.
+    """
 
     def __init__(
         self, node: Node, reports: Reports, directory: Directory, timing: Timing, *, keeps_copies: bool
@@ -36,7 +39,9 @@ class Handover:
         self.is_leaving = False
 
     def announce(self) -> None:
-        """Report whether this node keeps copies. Call it often."""
+        """Publish whether this node keeps copies. Call this regularly, because it also updates the timer behind
+        `empties`.
+        """
         directory, reports = self._directory, self._reports
         is_willing = self._keeps_copies and directory.blobs.bytes_max > 0 and not directory.is_draining
         if is_willing or self.is_leaving:  # a node that only restarts keeps what it has
@@ -51,11 +56,15 @@ class Handover:
 
     @property
     def awaits_members(self) -> bool:
-        """Whether this agent never keeps copies and knows no other member, as a job agent that has just started."""
+        """Whether this agent never keeps copies and knows no other member yet. That is normal for an agent for CI jobs
+        that has just started.
+        """
         return not self._keeps_copies and not self._node.members()
 
     def why_no_node_stores(self, placement: Placement) -> str:
-        """The reason and its remedy if no node keeps copies. Empty if one does, or may only be restarting."""
+        """If no node keeps copies, return the reason and its remedy. Return "" if a node keeps copies, or if one did so
+        recently and may only be restarting.
+        """
         if placement.nodes:
             return ""
         if drained := self._reports.drained():
@@ -65,7 +74,9 @@ class Handover:
         return "no running node keeps pushed images: check push, push_nodes and push_bytes_max on the nodes' agents"
 
     async def drain(self, *, undo: bool = False) -> None:
-        """Stop keeping copies, or begin again. Other nodes take over, and this node deletes what they have."""
+        """Stop keeping copies, or start again with `undo`. Other nodes take over the copies, and this node then deletes
+        its own.
+        """
         await self._reports.joined.wait()
         await self._directory.set_draining(not undo)
         self.announce()
@@ -81,9 +92,9 @@ class Handover:
         return [each for each in self._directory.records.values() if not placement.is_handed_over(each)]
 
     async def hand_over(self, within_s: float) -> None:
-        """Stop taking copies, and wait until other nodes have taken over those of this node.
+        """Stop accepting copies, and wait up to `within_s` until other nodes have taken over this node's copies.
 
-        The ports keep serving meanwhile, so this time also counts towards the grace period of running pulls.
+        The listeners keep serving meanwhile, so this time also counts towards the grace period of running pulls.
         """
         self.is_leaving = True
         self.announce()

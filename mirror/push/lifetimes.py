@@ -1,11 +1,12 @@
 """The one rule for how long a pushed image stays. Replacing, removing and expiring all use it. Nothing here does I/O.
 
-**An object stays while a tag, a digest that the user named, or a container leads to it. A referrer stays exactly as
-long as its subject.**
+**An object stays while a tag, a digest that the user named, or a container refers to it, directly or through a
+manifest. A referrer stays exactly as long as its subject.**
 
-A referrer's digest, or a tag such as `sha256-HEX.sig`, is a name that a tool chose, so it keeps nothing. That applies
-once the repository has had the subject. Until then the referrer is an image like any other: clients may push it before
-its subject, and cosign can keep signatures in a repository of their own.
+A referrer is named by its digest or by a tag such as `sha256-HEX.sig`. A tool chose that name and not the user, so the
+name alone does not keep the referrer. This applies only once the repository has had the subject. Until then the
+referrer is an image like any other: clients may push it before its subject, and cosign can keep signatures in a
+repository of their own.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Record
 
 _ATTACHED: Final = re.compile(r"(sha256)-([0-9a-f]{64})(?:\.(?:sig|att|sbom))?")
-"""The tags under which cosign, and clients without the referrers API, attach something to a digest."""
+"""Matches the tags under which cosign, and clients without the referrers API, attach a referrer to a digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +36,13 @@ class Image:
     is_named: bool
     """Whether its name still applies: it was not removed, has not expired, and has not moved to another image."""
     is_used: bool = False
+    """Whether a container uses the image."""
     is_attached: bool = False
-    """Whether the repository has had its subject."""
+    """Whether the image is a referrer whose subject is or was in the repository."""
 
 
 def staying(images: Iterable[Image]) -> set[Record]:
-    """Which of a repository's images stay."""
+    """Return the records of those images of one repository that must be kept."""
     found: list[Image] = []
     referrers: dict[Digest | None, list[Image]] = {}
     for image in images:

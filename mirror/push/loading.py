@@ -1,7 +1,8 @@
-"""Gives an image of an archive a name in the cluster, once its blobs are there.
+"""Pushes the manifests of an image from an archive, after its blobs have been uploaded.
 
-The image keeps its digest, because charts pin it and signatures cover it. A tag gets a new index only to add platforms
-(`mirror.push.variants.kept_variants`), or if the cluster refuses an index that lacks some.
+The image normally keeps its digest, because charts pin that digest and signatures cover it. A new index, with a new
+digest, is built in two cases: to keep the other platforms of the tag's earlier image
+(`mirror.push.variants.kept_variants`), or if the cluster refuses an index whose platforms are not all in the archive.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """The result of loading an image under a name. `kept` are the platforms that remain from its earlier image."""
+    """The result of loading an image under a name. `kept` lists the platforms that remain from the name's earlier
+    image.
+    """
 
     name: Name
     digest: Digest
     platforms: list[str]
     kept: list[str] = field(default_factory=list)
     refusal: str = ""
-    """Why the cluster did not take the archive's own index."""
+    """The cluster's reason for refusing the archive's own index, or "" if the index was not refused."""
     unattested: list[str] = field(default_factory=list)
     """The platforms whose attestation the index lists and the cluster lacks."""
 
@@ -44,7 +47,8 @@ def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest
     try:
         return _name(client, name, image, earlier, old)
     except RegistryError as error:
-        # An agent refuses such an index if a registry is protected. Agents of 0.2.0 neither take nor copy it.
+        # An agent refuses an index with missing platforms if any registry is protected. Agents of 0.2.0 neither accept
+        # nor copy such an index. Retry with an index of only the platforms that are present.
         if not image.missing or error.status not in {400, 413}:
             raise
         data = index_of(image.variants)
@@ -62,7 +66,7 @@ def pin_digest(client: RegistryClient, repository: Repository, image: Image) -> 
 
 
 def push_referrers(client: RegistryClient, repository: Repository, image: Image) -> int:
-    """Push the manifests of an image's signatures and the like. Returns how many. Raises `RegistryError`."""
+    """Push the manifests of an image's referrers, and return the number of referrers pushed. Raises `RegistryError`."""
     count = 0
     for referrer in image.referrers:
         references: list[Tag | Digest] = [Tag.parse(tag) for tag in referrer.tags if subject_of_tag(tag)]
@@ -79,10 +83,18 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
     replaces = str(earlier or "") if isinstance(name.reference, Tag) else None
     if earlier is None or not kept:
         _push(client, name, image, replaces)
-        now = _variants(client, repository, image.root) if image.missing else []  # other archives may have the rest
-        return Loaded(name, image.root, platforms(now or image.variants), unattested=lacking_attestations(now))
+        present_variants = (
+            _variants(client, repository, image.root) if image.missing else []
+        )  # other archives may have the rest
+        return Loaded(
+            name,
+            image.root,
+            platforms(present_variants or image.variants),
+            unattested=lacking_attestations(present_variants),
+        )
 
-    # Keep both images available by digest. A single manifest already is, as a part of the new index.
+    # Keep the new image and the earlier one available by digest. An earlier image that is a single manifest needs no
+    # name for that, because the combined index lists it.
     _push(client, Name(repository, image.root), image)
     data, is_partial = client.read(repository, Kind.MANIFEST, earlier), not all(each.is_present for each in old)
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
@@ -101,7 +113,9 @@ def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None
 
 
 def _variants(client: RegistryClient, repository: Repository, root: Digest) -> list[Variant]:
-    """Return an image's variants, or none if it cannot be read: loading it again repairs a lost or damaged image."""
+    """Return an image's variants, or an empty list if it cannot be read. The error is ignored so that loading an image
+    again can repair a lost or damaged one.
+    """
     try:
         return client.variants(repository, root)
     except RegistryError:

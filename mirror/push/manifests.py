@@ -1,8 +1,9 @@
 """A strict parser for pushed manifests, which finds the objects that they list. Nothing here does I/O.
 
-`mirror.core.content.manifest` skips what it cannot read, but this parser refuses it. containerd uses a blob that it
-already has without requesting it, so a manifest with an overlooked digest could run a protected image. For the same
-reason field names must be exact and unique: Go's JSON decoder ignores case.
+`mirror.core.content.manifest` skips entries that it cannot read, but this parser refuses the whole manifest. The reason
+is that containerd uses a blob that it already has without requesting it. If this parser overlooked a digest, a client
+could list the layers of a private image without pushing them, and then run that image. For the same reason field names
+must be exact and unique: containerd's JSON decoder ignores case, so it could see a field that this parser misses.
 
 Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md.
 """
@@ -28,7 +29,7 @@ from mirror.core.oci import (
 )
 
 OBJECTS_MAX: Final = 4096
-"""Manifests and blobs of one image, for all of its platforms."""
+"""The maximum number of manifests and blobs in one image, over all its platforms."""
 _FIELDS: Final = frozenset({"config", "layers", "manifests", "digest", "mediatype", "urls"})
 _INDEXES: Final = (OCI_INDEX, DOCKER_LIST)
 _BLOB_TYPES: Final = (
@@ -39,12 +40,12 @@ _BLOB_TYPES: Final = (
 
 
 class InvalidManifestError(ValueError):
-    """The bytes are not an image manifest or an index. Nothing was changed."""
+    """The bytes are not a valid image manifest or index, or the image that they describe is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """An object that a manifest lists. A `foreign` layer has URLs, and clients do not push it."""
+    """An object that a manifest lists. `foreign` is true for a layer with external URLs, which clients do not push."""
 
     kind: Kind
     digest: Digest
@@ -87,7 +88,9 @@ class Manifest:
         ]
 
     def as_referrer(self, digest: Digest, size: int) -> dict[str, Any]:
-        """Its entry in the list of a subject's referrers (distribution-spec 1.1, "Listing Referrers")."""
+        """Return this manifest's entry for its subject's list of referrers (distribution-spec 1.1, "Listing
+        Referrers").
+        """
         artifact_type = self.document.get("artifactType") or (self.document.get("config") or {}).get("mediaType")
         optional = {"artifactType": artifact_type, "annotations": self.document.get("annotations")}
         entry = {"mediaType": self.media_type, "digest": str(digest), "size": size}
@@ -120,7 +123,9 @@ def _parts(document: _Object, *, is_index: bool) -> tuple[Part, ...]:
 
 
 def _kind_of(entry: object) -> Kind:
-    """An index may list layers, as BuildKit's cache does. Runtimes do not look inside such an entry."""
+    """Return whether an index entry is a blob or a manifest. An index may list layers, as BuildKit's cache does.
+    Runtimes do not parse such an entry, so it cannot hide further digests.
+    """
     media_type = entry.get("mediaType") if isinstance(entry, dict) else None
     return Kind.BLOB if isinstance(media_type, str) and media_type.startswith(_BLOB_TYPES) else Kind.MANIFEST
 

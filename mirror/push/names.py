@@ -20,9 +20,13 @@ if TYPE_CHECKING:
 
 REGISTRY: Final = "skvaller.internal"
 RENEWAL_SHARE: Final = 0.01
-"""How much of its lifetime must have passed before a skipped push renews an image. Clients send several HEADs."""
+"""The share of an image's lifetime that must have passed before a skipped push restarts its expiry. A client skips a
+push when HEAD finds the manifest. Clients send several HEADs, and only the first should write a new record.
+"""
 SKIP_S_MAX: Final = 20.0
-"""How long a HEAD waits for a renewal. Then the client has to send the manifest, for which it waits longer."""
+"""The time limit for checking and renewing an image in a pushing client's HEAD. After that the HEAD gets 404, and the
+client sends the manifest with PUT, for which it has a longer timeout.
+"""
 CHART_S_MAX: Final = 120
 """How long after a chart's digest its tag may arrive, for the two to count as one `helm push`."""
 _HELM_CONFIG: Final = "application/vnd.cncf.helm.config.v1+json"
@@ -31,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class InUseError(Exception):
-    """The object belongs to a pushed image, and goes only with that image. Nothing was changed."""
+    """The object is part of a pushed image, and can be removed only together with that image."""
 
 
 class Names:
@@ -61,13 +65,16 @@ class Names:
         renews: Record | None = None,
         replaces: str | None = None,
     ) -> tuple[Record, list[str]]:
-        """Point a name to a manifest, unless the client has left by then. Returns its record and its holders.
+        """Point a name to the manifest `data`. Return the new record and its holders.
 
-        A `partial` index may list manifests that were not pushed. A push that `renews` a record never replaces another.
-        A `pinned` digest keeps its name when an index lists it. `replaces` is as for `Commits.commit`.
+        - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
+        - `partial` allows an index to list manifests that were not pushed, unless a registry is protected.
+        - `pinned` keeps a name that is a digest, even when a later index lists that digest.
+        - `renews` is the record whose expiry this push restarts. Such a push never replaces any other record.
+        - `replaces` is the digest that the name must currently have, or "" if the name must not exist.
 
-        Raises `InvalidManifestError`, `InvalidReferenceError`, `MovedError` and `SourceError`. The last is a
-        `NotFoundError` if the manifest lists something that was not pushed.
+        Raises `InvalidManifestError`, `InvalidReferenceError`, `MovedError` and `SourceError`. The `SourceError` is a
+        `NotFoundError` if the manifest lists an object that was not pushed.
         """
         manifest = Manifest.parse(data)
         digest = name.reference if isinstance(name.reference, Digest) else Digest.of(data)
@@ -79,7 +86,8 @@ class Names:
                 await upload.commit(digest)
             finally:
                 await upload.abort()
-            # Nothing proves that the client may have an object that it lists and does not push.
+            # If a registry is protected, every listed object must have been pushed. Otherwise a client could list a
+            # private image's object that it is not authorized to read.
             is_strict = self._protects()
             try:
                 sizes = await self._replica.fetcher.gather(
@@ -95,13 +103,15 @@ class Names:
                 raise NotFoundError(f"no node that is up has all of {name}")
             with self._reports.marking(State.PINNED, record) if pinned else nullcontext():
                 holders = await self._commits.commit(record, sizes, is_abandoned, renews, replaces)
-        await self._absorb(record, manifest)
+        await self._remove_intermediate_names(record, manifest)
         await self._replica.collector.review_untagged()
         self._replica.balancer.received(name)
         return record, holders
 
     async def skip_push(self, name: Name) -> bool:
-        """Whether a client that pushes may skip this manifest. If so, it is kept as if it had been pushed again."""
+        """Whether a pushing client may skip this manifest. If so, the image's expiry restarts as if it had been pushed
+        again.
+        """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
         try:
@@ -124,10 +134,10 @@ class Names:
         return bool(self._records_of(name))
 
     async def remove(self, name: Name) -> bool:
-        """Remove a tag, or a digest with all its tags, and the referrers of what has left the repository.
+        """Remove a tag, or a digest with all its tags. Also remove the referrers that lose their subject.
 
-        An image that loses a tag stays under its digest while containers use it. A digest goes in any case.
-        Returns False if the name is unknown. Raises `SourceError` and `InUseError`.
+        An image that loses a tag stays under its digest while containers use it. An image that is removed by digest is
+        removed even if containers use it. Returns False if the name is unknown. Raises `SourceError` and `InUseError`.
         """
         await self._reports.joined.wait()
         repository, digest = name.repository, name.reference if isinstance(name.reference, Digest) else None
@@ -153,7 +163,9 @@ class Names:
         return is_known
 
     async def keep_blob(self, repository: Repository, digest: Digest) -> bool:
-        """Whether a blob was pushed before, so that a manifest may list it. Blobs of registries never count."""
+        """Keep a blob that was pushed before, so that a manifest may list it. Returns False if no node's push directory
+        has the blob, even if a node has pulled it from a registry.
+        """
         with suppress(SourceError):
             await self._repositories.keep_blob(repository, digest)
             return True
@@ -196,7 +208,7 @@ class Names:
         if catalog.find(name) is None and catalog.count_images() >= IMAGES_MAX:
             raise NoSpaceError(f"the cluster has {IMAGES_MAX} pushed images, which is the limit; remove some")
 
-    async def _absorb(self, pushed: Record, manifest: Manifest) -> None:
+    async def _remove_intermediate_names(self, pushed: Record, manifest: Manifest) -> None:
         """Remove the names that were only a step of this push. Their objects now belong to the new name.
 
         Clients first push the manifests of an index by digest, and Helm does that with the chart itself.

@@ -1,14 +1,20 @@
 """Decides which nodes hold a pushed image, and when a push is confirmed. Nothing here does I/O.
 
 Every node computes the same result from the gossiped reports, and does only its own part. Holders are chosen one at a
-time: a node in a zone without a copy comes first, then a node that already has the image, then a node that is less
-full, then the highest rendezvous hash of node and repository. Fullness is compared in coarse steps, so that the images
-of a repository, which share layers, are mostly on the same nodes. A copy moves only to reach a new zone, or because its
-holder requests that (`mirror.push.balancer`).
+time, by these preferences in order:
 
-A node drops a spare copy only when three others have the image. Two nodes can have different views, but the holder with
-the highest hash is chosen in every view, so together they never drop all copies. The exception is a holder that
-requests a move. It does so only while there is no spare copy, so the new holder has seen the request.
+1. A node in a zone that has no chosen node yet.
+2. A node that already has the image.
+3. A node that is less full.
+4. The node with the highest rendezvous hash of node and repository.
+
+Fullness is compared in coarse steps, so that the images of a repository, which share layers, are mostly on the same
+nodes. A copy moves only to reach a new zone, or because its holder requests a move (`mirror.push.balancer`).
+
+A node that keeps copies drops a spare one only when three others have the image. Two nodes can have different views of
+the holders. But the holder with the highest hash is chosen in every view, so the nodes never drop all copies between
+them. The exception is a holder that requests a move, which is not chosen despite its hash. It requests a move only
+while there is no spare copy. A spare copy can then appear only on a node that has seen the request.
 """
 
 from __future__ import annotations
@@ -25,14 +31,16 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Catalog, Name, Record
 
 COPIES: Final = 3
+"""The number of copies that each image should have."""
 CONFIRMED_COPIES: Final = 2
+"""The number of copies that confirm a push, and the number of votes that confirm an expiry."""
 LEVEL_PERCENT: Final = 25
 """The step, in percent, in which the fullness of nodes is compared."""
 _UNKNOWN: Final = Usage(0, 0)
 
 
 class Placement:
-    """The rules, applied to a catalog. `zones` has the zone of each member that is up, including this one."""
+    """Applies the placement rules to a catalog. `zones` has the zone of each member that is up, including this node."""
 
     def __init__(self, catalog: Catalog, zones: Mapping[str, str]) -> None:
         self.catalog = catalog
@@ -52,14 +60,20 @@ class Placement:
 
     @cached_property
     def usage(self) -> dict[str, Usage]:
-        """How full those members are. Empty while one runs an older release, because all must choose alike."""
+        """How full each member in `nodes` is.
+
+        The result is empty while any of them runs a release that ignores fullness, because all nodes must choose the
+        same holders.
+        """
         if not all(self._has(name, COLLECTS) for name in self._nodes):
             return {}
         return {name: self.catalog.usage.get(name, _UNKNOWN) for name in self._nodes}
 
     @property
     def basis(self) -> object:
-        """What all choices depend on. When it changes, every name has to be placed again."""
+        """The inputs that the placement of all names depends on. When they change, every name has to be placed
+        again.
+        """
         return self._up, dict(self.catalog.accepting), {name: self._level(name) for name in self._nodes}
 
     def holders(self, record: Record) -> list[str]:
@@ -75,7 +89,11 @@ class Placement:
         return len(self._nodes) == (me in self._nodes)
 
     def chosen(self, record: Record, retrying: str = "", moving: str = "") -> list[str]:
-        """The members that should have the record, if `retrying` had not declined and `moving` asked for a move."""
+        """Return the members that should have the record.
+
+        - `retrying` names a member to treat as if it had not declined.
+        - `moving` names a member to treat as if it had requested a move.
+        """
         holders = self.keepers(record)
         leaving = {moving, *self.catalog.copies(record).moving} if self.usage else set()
         staying = [name for name in holders if name not in leaving]
@@ -104,7 +122,9 @@ class Placement:
         return set(self.chosen(record)) <= set(self.holders(record))
 
     def is_confirmed(self, record: Record) -> bool:
-        """Whether two nodes have it, in two zones if a second zone can take it. One node is enough if it is alone."""
+        """Whether two nodes have the record, in two zones if a second zone can take a copy. One node is enough if it is
+        the only one that keeps copies.
+        """
         holders = self.keepers(record)
         if len(holders) < min(CONFIRMED_COPIES, self.copies_wanted):
             return False
@@ -120,12 +140,18 @@ class Placement:
         return me in self._nodes and me in self.chosen(record, retrying=me)
 
     def is_offered_to(self, me: str, offer: Record) -> bool:
-        """Whether another member that is up makes an offer, of which this one should take a copy."""
+        """Whether `me` should copy an offer, because another running member makes the offer and `me` is chosen
+        for it.
+        """
         offering = self.catalog.copies(offer).offering
         return any(name != me and name in self._up for name in offering) and self.should_take(me, offer)
 
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
-        """Whether a member should delete its copy. With `empties`, it is enough that others have confirmed copies."""
+        """Whether the member `me` should delete its copy.
+
+        `empties` means that `me` has stopped keeping copies (`Handover.empties`). It may then delete its copy as soon
+        as all chosen members have the image and that confirms it.
+        """
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):
             return True
@@ -140,19 +166,21 @@ class Placement:
         return len(chosen) == COPIES if me in self._nodes else empties and self.is_confirmed(record)
 
     def is_handed_over(self, record: Record) -> bool:
-        """Whether the members that keep copies have as many as there should be."""
+        """Whether enough members that keep copies have the record, or the record is obsolete."""
         winner = self.catalog.winners.get(record.name, record)
         if winner != record or self.catalog.is_forgotten(record):
             return True
         return len(self.keepers(record)) >= self.copies_wanted and self.is_settled(record)
 
     def votes(self, me: str, record: Record) -> bool:
-        """Whether a member votes on the expiry of an image. Its holders do, or all members if there are too few."""
+        """Whether `me` votes on the expiry of an image. The holders vote. If fewer than two holders run a release with
+        the `COLLECTS` feature, all members vote.
+        """
         holders = self.holders(record)
         return me in holders or sum(self._has(name, COLLECTS) for name in holders) < CONFIRMED_COPIES
 
     def voters(self, record: Record) -> list[str]:
-        """The members that are up and say that an image has expired."""
+        """The members that are up and vote to remove the image."""
         return [name for name in self.catalog.copies(record).expiring if name in self._up]
 
     def is_held_by_0_2(self, record: Record) -> bool:

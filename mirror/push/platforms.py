@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 class PlatformReports:
-    """Reads each image once. `skvaller images` reads those without a report itself."""
+    """Publishes the platforms of an image whenever its name changes on this node. For an image without such a report,
+    `skvaller images` reads the manifests itself.
+    """
 
     def __init__(self, reports: Reports, directory: Directory) -> None:
         self._reports = reports
@@ -32,7 +34,8 @@ class PlatformReports:
             name = await self._pending.get()
             record, reports = self._directory.records.get(name), []
             if record is not None and record.digest is not None:
-                # The image is gone or damaged, or the client pushed odd JSON. None of that may end the agent.
+                # The image may be gone or damaged, or the client may have pushed unexpected JSON. None of these errors
+                # may stop the agent.
                 with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
                     text = await self._directory.files.run(self._read, record.digest, self._directory.objects(record))
                     if text.isascii() and text.isprintable() and len(text) <= REASON_CHARACTERS_MAX:

@@ -1,7 +1,8 @@
 """Serves the pushed blobs of this node, and finds the damaged ones.
 
-A blob is hashed again when it is read, at most once in `CHECKED_S`, and by `scrub`. A damaged blob is deleted with the
-copies that need it, so the node stops counting as a holder and the ordinary repair follows.
+A blob is hashed again when it is read, if its file has changed or was last hashed more than `CHECKED_S` ago. `scrub`
+hashes all blobs. A damaged blob is deleted, and the copies that need it are marked as broken. The node then no longer
+counts as their holder, so ordinary replication repairs them.
 """
 
 from __future__ import annotations
@@ -32,13 +33,15 @@ if TYPE_CHECKING:
 CHECKED_S: Final = 120.0
 """How long an unchanged file is served without hashing it again. A lower value costs CPU during a long rollout."""
 SCRUB_BYTES_PER_S: Final = 4_000_000
+"""The rate at which `scrub` reads blobs."""
 HASH_BYTES: Final = 2 * 1024 * 1024
+"""The number of bytes that are read and hashed in one call to a thread."""
 
 log = logging.getLogger(__name__)
 
 
 class Reader:
-    """A `Source`, by digest. `lost` is called with each blob that was damaged and is now deleted."""
+    """A `Source` for requests by digest. `lost` is called with each blob that was found damaged and deleted."""
 
     def __init__(self, files: Files, blobs: Blobs, clock: Callable[[], float], lost: Callable[[Digest], None]) -> None:
         self._files = files
@@ -94,7 +97,11 @@ class Reader:
             await self._check(digest, SCRUB_BYTES_PER_S)
 
     async def _check_before_serving(self, digest: Digest, size: int, status: os.stat_result) -> None:
-        """A large blob is hashed while it is served. A reader that finds a wrong hash retries with a good copy."""
+        """Check a blob's size, and hash it if that is due. Raises `NotFoundError` if the blob is damaged.
+
+        A small blob is hashed before it is served, and a large one while it is served. A client that receives wrong
+        bytes notices the wrong digest, and its retry gets an intact copy.
+        """
         if status.st_size != size:
             raise self._damaged(digest)
         changed_at, checked_at = self._blobs.hashed.get(digest, (0, 0.0))
@@ -118,7 +125,8 @@ class Reader:
         except OSError as error:
             if error.errno not in {errno.ENOENT, errno.EIO}:  # a lack of memory or descriptors says nothing of the file
                 return
-        # With another stamp, a new upload has replaced the file, or a newer check decides.
+        # If the stamp has changed, either a new upload has replaced the file or a newer check has started. This result
+        # is then outdated.
         if hashed.hexdigest() != digest.hex and self._blobs.hashed.get(digest) is stamp:
             self._damaged(digest)
 
@@ -132,7 +140,7 @@ class Reader:
             raise UnavailableError(f"the pushed blob {digest} cannot be read: {in_words(error)}") from error
 
     def _damaged(self, digest: Digest) -> NotFoundError:
-        """Give up a blob and the copies that need it, so that they are repaired."""
+        """Delete a damaged blob and report it to `lost`, so that its images are repaired. Return the error to raise."""
         if digest in self._blobs.sizes:
             log.warning("the pushed blob %s is damaged on this node; it is copied again if another node has it", digest)
             self._blobs.delete(digest)

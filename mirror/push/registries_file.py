@@ -1,8 +1,9 @@
 """The file in which an agent lists the registries that have pushed images, one on each line.
 
-containerd takes no patterns, and the agent cannot write to containerd's directories. So `skvaller configure` reads from
-this file which names of a pattern in `push_registries` must never fall back. A registry stays listed for as long as the
-setting covers it, also after its images are removed.
+The runtime must never fall back to the real registry for a pushed image. `push_registries` may contain patterns, but
+containerd's configuration needs exact registry names, and the agent cannot write that configuration. So the agent lists
+the names here, and `skvaller configure` reads them. A registry stays listed for as long as `push_registries` matches
+it, also after its images are removed.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from mirror.push.catalog import Catalog
 
 CHECK_S: Final = 0.5
+"""How often the catalog is checked for new registries."""
 
 log = logging.getLogger("mirror.push")
 
@@ -32,7 +34,9 @@ def registries_file(epoch_file: Path) -> Path:
 
 
 def read_registries(file: Path) -> list[str]:
-    """The valid names in the file; none if it cannot be read, so that it never keeps the mirror from being set up."""
+    """Return the valid names in the file. An unreadable file counts as empty, so that it cannot fail the mirror's
+    setup.
+    """
     names = []
     with suppress(OSError):
         for line in file.read_text(errors="replace").split():
@@ -42,7 +46,9 @@ def read_registries(file: Path) -> list[str]:
 
 
 async def keep_registries(file: Path, catalog: Catalog, accepted: Container[str]) -> None:
-    """Add each `accepted` registry of the catalog to the file and remove all others, until cancelled."""
+    """Keep the file up to date until cancelled. Adds the catalog's registries that are in `accepted`, and removes
+    registries that are not in `accepted`.
+    """
     written = set(await in_thread(read_registries, file))
     wanted, revision, has_warned = written, -1, False
     while True:

@@ -1,4 +1,4 @@
-"""One node's share of the pushed images: builds the parts, and starts and stops them. It knows nothing of HTTP."""
+"""Builds, starts and stops the parts that replicate pushed images on one node. Nothing here uses HTTP."""
 
 from __future__ import annotations
 
@@ -35,7 +35,13 @@ log = logging.getLogger(__name__)
 
 
 class Replica:
-    """`now` returns Unix time. `holders` and `runtimes` are as for `Fetcher`, and `keeps_copies` as for `Handover`."""
+    """This node's part in replicating pushed images.
+
+    - `holders` serves the blobs in other nodes' push directories.
+    - `runtimes` serves the blobs in the nodes' stores, for repairs.
+    - `keeps_copies` is false for a node that accepts pushes but passes the images on to other nodes.
+    - `now` returns Unix time.
+    """
 
     def __init__(
         self,
@@ -66,7 +72,7 @@ class Replica:
 
     @property
     def catalog(self) -> Catalog:
-        """What all nodes say now, and what this node remembers."""
+        """The current reports of all nodes, and the records that this node remembers."""
         return self.reports.catalog
 
     async def load(self) -> None:
@@ -81,7 +87,11 @@ class Replica:
         self.handover.announce()
 
     async def run(self, *, has_seeds: bool, has_met: bool = False) -> None:
-        """Do this node's duties until cancelled. `has_met` says whether it knew other members before its start."""
+        """Run replication until cancelled.
+
+        `has_seeds` is whether seeds are configured, and `has_met` whether the node knew other members before its start.
+        If either is true, the node first waits for the other members' records.
+        """
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._platforms.run())
             await self._join(self._timing.joining_s if has_seeds or has_met else 0)

@@ -1,4 +1,4 @@
-"""Compares this node's copies with what `mirror.push.placement` says, and takes or drops the difference."""
+"""Compares this node's copies with the result of `mirror.push.placement`, makes missing copies and drops spare ones."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 NAMES_PER_STEP: Final = 100
-"""How many names are reviewed before the event loop gets a turn."""
+"""How many names are reviewed before the loop yields to other tasks."""
 
 log = logging.getLogger(__name__)
 
 
 class Replicator:
-    """Reviews a name when its reports change, and all names when the members do. `now` returns Unix time."""
+    """Reviews a name when its reports change, and all names when the members change. `now` returns Unix time."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Replicator:
         self._postponed: dict[Name, None] = {}  # the names to review at the next sweep
 
     async def run(self) -> None:
-        """Keep the copies in order, until cancelled."""
+        """Make and drop copies as the placement requires, until cancelled."""
         seen: tuple[object, ...] = ()
         checked_at = swept_at = -math.inf
         async with asyncio.TaskGroup() as tasks:
@@ -107,7 +107,9 @@ class Replicator:
             self._postponed[name] = None
 
     def _publish(self, name: Name, placement: Placement) -> None:
-        """Publish what no `HOLDS` report says, for new members: an image's marks, and a record without a holder."""
+        """Publish the facts that new members cannot learn from `HOLDS` reports: an image's marks, and a record that has
+        no running holder.
+        """
         catalog, reports = placement.catalog, []
         if (winner := catalog.winners.get(name)) is not None and not catalog.is_forgotten(winner):
             if placement.is_held_by_0_2(winner):

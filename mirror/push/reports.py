@@ -1,6 +1,7 @@
-"""The link between the catalog and gossip: it reads all members' reports, and publishes those of this node.
+"""Connects the catalog to gossip: reads all members' reports, and publishes those of this node.
 
-Both directions handle only what has changed, so one copy costs the same however many names the cluster has.
+Only keys that have changed are parsed or published. So making one copy takes the same number of gossip updates, however
+many names the cluster has.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Reports:
         return self._catalog
 
     def placement(self) -> Placement:
-        """The rules, applied to what is known now."""
+        """Return the placement for the current catalog and members."""
         members = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
         return Placement(self.catalog, {member.name: member.zone for member in (self._node.me, *members)})
 
@@ -76,12 +77,18 @@ class Reports:
         return sorted(others + [self.me] * self._directory.is_draining)
 
     def publish(self, name: Name | None, topic: str, reports: Iterable[Report]) -> None:
-        """Replace this node's reports about a name, or about itself. Each caller has a `topic` of its own."""
+        """Replace the reports that this node has published for `name` and `topic`.
+
+        `name` is None for reports that are not tied to one name. Each caller uses its own `topic`, so that it does not
+        replace another caller's reports.
+        """
         self._replace(name, topic, {report.key for report in reports})
 
     @contextmanager
     def marking(self, mark: State, offer: Record) -> Iterator[None]:
-        """Report a mark during a push. From then on the holders do."""
+        """Report a mark until the context ends. Use this during a push; afterwards the image's holders report
+        the mark.
+        """
         self.publish(offer.name, mark.value, [Report(mark, "", offer)])
         try:
             yield
@@ -99,7 +106,7 @@ class Reports:
         self.publish(None, "usage", [Report(State.FILLED, self.me, None, f"{usage.percent} {capacity}")])
 
     def retry(self) -> None:
-        """Publish again whatever gossip may have dropped."""
+        """Publish all keys again if gossip has dropped any because this node had too many."""
         if self.is_index_full:
             self.is_index_full = False
             self.accept(False)
@@ -132,7 +139,9 @@ class Reports:
             self.is_index_full |= not self._node.holds(key)
 
     def _change(self, key: bytes, in_gossip: Callable[[bytes], object], in_catalog: Callable[[bytes], None]) -> None:
-        """If this key is the only change, the catalog follows without a comparison of all keys."""
+        """Add or remove a key in gossip. If it is the only key that has changed, apply it directly to the catalog,
+        which saves comparing all keys.
+        """
         before = self._node.group_changes
         in_gossip(key)
         if self._changes == before == self._node.group_changes - 1:

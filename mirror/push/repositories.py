@@ -1,13 +1,15 @@
 """Determines which manifests belong to a pushed repository.
 
-Clients skip a manifest that HEAD finds, so a repository must not claim those of another one. A repository has the
-manifests that its records name, and all manifests below them. For pulls in progress, it also has the manifest that a
-tag pointed to until recently. Each node derives this from the catalog and the manifests, so nothing is gossiped.
+A pushing client skips a manifest that HEAD finds, so HEAD must not find the manifests of another repository. A
+repository has the manifests that its records name, and all manifests that those list, directly or not. For pulls in
+progress, it also has the manifest that a tag pointed to until recently. Each node derives all this from the catalog and
+the manifests, so nothing more is gossiped.
 
 The images that 0.2.0 stored can be pulled by digest from every repository, because that release kept no record when an
 image was copied by digest.
 
-Blobs belong to no repository. A client that finds one skips its upload, and the manifest that lists it keeps it.
+Blobs belong to no repository. A client that finds a blob skips the upload, and the blob then stays as part of the image
+that the client pushes.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 MANIFESTS_MAX: Final = 8192
-"""Manifests whose children this node remembers. Beyond that, it reads the least recently used ones again."""
+"""The maximum number of manifests whose children this node caches. The manifest that was read longest ago is evicted
+first.
+"""
 
 
 class Repositories:
@@ -54,22 +58,27 @@ class Repositories:
         return [record for record in found if record]
 
     def recorded_as(self, name: Name) -> Name:
-        """The name under which the catalog has it."""
+        """Return the name as the catalog spells it, which may lack `library/`. An unknown name is returned
+        unchanged.
+        """
         return next((record.name for record in self.tagged(name)), name)
 
     async def has(self, repository: Repository, digest: Digest, *, replaced_too: bool = False) -> bool:
-        """Whether a manifest is in a repository. Raises `SourceError` if an index that may list it cannot be read."""
+        """Whether a manifest is in a repository. With `replaced_too`, recently replaced images count as well.
+
+        Raises `SourceError` if an index that may list the manifest cannot be read.
+        """
         records = sorted(self.records(repository), key=lambda each: -each.version)
         roots = [each.digest for each in records if each.digest is not None]
         roots += self._replaced(repository) if replaced_too else []
-        return await self._lead_to(repository, roots, digest)
+        return await self._is_below_any(repository, roots, digest)
 
     async def can_pull(self, repository: Repository, digest: Digest) -> bool:
         """Like `has`, but replaced images and those of 0.2.0 count too."""
         if await self.has(repository, digest, replaced_too=True):
             return True
         shared = (record.digest for mark, record in self._reports.catalog.marks() if mark is State.SHARED)
-        return await self._lead_to(repository, [each for each in shared if each], digest)
+        return await self._is_below_any(repository, [each for each in shared if each], digest)
 
     async def manifests(self, repository: Repository) -> list[tuple[Record, Collection[Digest]]]:
         """The manifests of each image of a repository, also of the replaced ones. Raises `SourceError`."""
@@ -83,10 +92,10 @@ class Repositories:
                     below[root] = [root] if self._children.get(root) == () else await self.below(repository, root)
 
     def knows(self, digest: Digest) -> bool:
-        """Whether this node has read a manifest."""
+        """Whether this node has read a manifest and still has its children cached."""
         return digest in self._children
 
-    async def _lead_to(self, repository: Repository, roots: list[Digest], digest: Digest) -> bool:
+    async def _is_below_any(self, repository: Repository, roots: list[Digest], digest: Digest) -> bool:
         if digest in roots:
             return True
         failure: SourceError | None = None
@@ -131,9 +140,11 @@ class Repositories:
                 await self.read(repository, digest)
 
     async def keep_blob(self, repository: Repository, digest: Digest) -> None:
-        """Keep a blob for a manifest that is still to come, also if its image is removed. Raises `SourceError`.
+        """Keep a blob so that a later manifest can list it, even if its image is removed meanwhile. Raises
+        `SourceError`.
 
-        A holder does the same when it is asked with HEAD (`mirror.push.source.ForPeers`).
+        If another node has the blob, this sends it a HEAD, which makes that node keep the blob
+        (`mirror.push.source.ForPeers`).
         """
         if not self._reports.exists(digest):
             raise NotFoundError(f"{digest} was not pushed")

@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 def save_image(
     client: RegistryClient, name: Name, archive: ArchiveWriter, listed: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Write an image, and its referrers among the `listed` images of the local API.
+    """Write an image and its referrers to the archive. `listed` is the local API's list of images, in which the
+    referrers are looked up.
 
-    Returns the platforms that its index lists and the cluster lacks. Raises `RegistryError` and `ArchiveError`.
+    Returns the platforms that the image's index lists but the cluster lacks. Raises `RegistryError` and `ArchiveError`.
     """
     copier, root = _Copier(client, name.repository, archive), client.resolve(name)
     runnable = copier.copy(root)
@@ -46,7 +47,10 @@ def save_image(
 def without_attached(
     names: Iterable[Name], referrers: Iterable[Mapping[str, Any]], archive: ArchiveWriter
 ) -> Iterator[Name]:
-    """The names to save, referrers last. A referrer that has come with its subject by then needs no name of its own."""
+    """Yield the names to save, referrers last. The caller must save each name before it requests the next.
+
+    A referrer is skipped if it was already written together with its subject, unless it has a tag that the user chose.
+    """
     digests = {each["name"]: Digest.parse(each["digest"]) for each in referrers}
     for name in sorted(names, key=lambda name: str(name) in digests):
         has_own_tag = isinstance(name.reference, Tag) and not subject_of_tag(str(name.reference))
@@ -101,7 +105,7 @@ class _Copier:
         return self._manifests[digest]
 
     def _write_blob(self, part: Part) -> None:
-        place = self._repository, Kind.BLOB, part.digest
-        if not part.foreign or self._client.has(*place):
-            with self._client.open(*place) as response:
+        object_id = self._repository, Kind.BLOB, part.digest
+        if not part.foreign or self._client.has(*object_id):
+            with self._client.open(*object_id) as response:
                 self._archive.add_blob(part.digest, part.size, response)

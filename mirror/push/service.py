@@ -43,11 +43,15 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Upstream
 
 THREADS_MAX: Final = 8
-"""For the file calls in `push_dir`. They start when they are needed."""
+"""The maximum number of threads for the file calls in `push_dir`. They are started on demand."""
 UPLOADS_CHECK_S: Final = 30.0
+"""How often abandoned uploads are looked for."""
 DETAILS_S_MAX: Final = 0.5
-"""How long the list of images waits for the disk and for other nodes. Then it shows what is known."""
+"""How long a request for the list of images waits for the disk and for other nodes. After that, the response has only
+the details that are already known.
+"""
 FIRST_SCRUB_S: Final = 600.0
+"""The delay between the agent's start and the first pass that hashes all copies."""
 SCRUB_S: Final = 86400.0
 """The pause between two passes that hash all copies."""
 
@@ -55,8 +59,9 @@ SCRUB_S: Final = 86400.0
 class PushService:
     """Pushed images on this node.
 
-    `peers` fetches blobs from the members that a `mirror.push.source.HolderIndex` names, and `runtimes` from
-    the stores of all nodes. `protects` says whether any registry is protected.
+    - `peers` fetches blobs from other nodes' push directories, which it finds with a `mirror.push.source.HolderIndex`.
+    - `runtimes` fetches blobs from the stores of all nodes.
+    - `protects` returns whether any registry is protected.
     """
 
     def __init__(
@@ -106,7 +111,7 @@ class PushService:
         await self.replica.load()
 
     async def run(self) -> None:
-        """Keep the copies in order, until cancelled."""
+        """Run replication, hash the copies regularly and delete abandoned uploads, until cancelled."""
         with closing(self._directory):
             has_met = bool((await asyncio.to_thread(Met.beside, self._settings.epoch_file)).seeds())
             async with asyncio.TaskGroup() as tasks:
@@ -130,15 +135,17 @@ class PushService:
         await self.replica.hand_over(self._settings.grace_s)
 
     def upstream(self, *args: Any, **kwargs: Any) -> Upstream:
-        """Like `Upstream`, but the cluster answers for the registries that take pushes."""
+        """Build an `Upstream` from these arguments, which serves the registries that accept pushes from the cluster."""
         return PushedOrUpstream(self._images, *args, **kwargs)
 
     def for_clients(self, pull: Source, mirror: Source, lists: Lists) -> ForClients:
-        """What the client port serves: pushed images through `pull`, and all others through `mirror` and `lists`."""
+        """Return the client port's source. It fetches pushed images through `pull`, and all others through `mirror`.
+        `lists` serves the tag and referrer lists of the other registries.
+        """
         return ForClients(self._images, pull, mirror, lists)
 
     def for_peers(self, others: Source) -> ForPeers:
-        """What the peer port serves: this node's copies, and `others`."""
+        """Return the peer port's source, which serves this node's copies and falls back to `others`."""
         return ForPeers(self._images, others)
 
     @property
@@ -156,7 +163,7 @@ class PushService:
         return str(record.digest) if record else ""
 
     async def answer(self, _query: object) -> dict[str, Any]:
-        """The local API's list of pushed images."""
+        """Return the local API's list of pushed images."""
         await self.replica.reports.joined.wait()
         ending: set[Record] = set()
         with suppress(TimeoutError, SourceError):
@@ -181,7 +188,9 @@ class PushService:
         }
 
     def _view(self, ending: set[Record]) -> list[dict[str, Any]]:
-        """Describe each image for the API. A referrer in `ending` expires when its subject does, at the latest."""
+        """Describe each image for the API. `ending` has the referrers of replaced images, which are shown as expiring
+        in `REPLACED_S`.
+        """
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()
         return [
@@ -208,7 +217,7 @@ class PushService:
         return follows_subject(record) and self.replica.catalog.has_mark(State.ATTACHED, record)
 
     def _is_orphan(self, record: Record) -> bool:
-        """Whether an image refers to a manifest that no repository has, and will not go by itself."""
+        """Whether an image refers to a manifest that no running node has, and will not be removed automatically."""
         subject = subject_of(record)
         return subject is not None and not (self._follows_subject(record) or self.replica.reports.exists(subject))
 
@@ -216,7 +225,9 @@ class PushService:
         return self.replica.catalog.count_images()
 
     def _space_used(self) -> float:
-        """A node without images is not near a limit, even if its disk is full."""
+        """Return the share of this node's space that is used. It is 0 for a node without images, even if the disk is
+        full.
+        """
         has_images = any(each.digest for each in self._directory.records.values())
         return self._directory.usage().percent / 100 if has_images else 0
 
@@ -226,7 +237,9 @@ class PushService:
 
 
 class _Holders:
-    """Asks for every copy under `skvaller.internal`, so that a holder serves it whatever its `push_registries` are."""
+    """Wraps `peers`, and rewrites the registry of every request to `skvaller.internal`. Every holder serves that
+    registry, whatever its `push_registries` are.
+    """
 
     def __init__(self, peers: Source) -> None:
         self._peers = peers

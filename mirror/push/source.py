@@ -3,9 +3,9 @@
 The rest of the agent treats the holders of a pushed image as its registry. So nodes that pull it at the same time share
 one transfer, and a node that has pulled it serves it, as with any other image.
 
-A tag is resolved from the catalog, without a cache. Only objects in some node's push directory are served under a
-pushed name. So such a name never leads to a blob of another registry, and a removed image is gone even if a runtime
-still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
+A tag is resolved from the catalog, without a cache. An object is served under a pushed name only if some node has it in
+its push directory. So a pushed name never gives access to a blob of another registry, and a removed image cannot be
+pulled even if a runtime still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
 """
 
 from __future__ import annotations
@@ -55,11 +55,12 @@ class Registries:
         return any(registry == pattern or fnmatchcase(str(registry), pattern) for pattern in self.patterns)
 
     def find(self, repository: Repository) -> Repository | None:
-        """The pushed repository that a client means, or None if it means a real registry.
+        """Return the pushed repository that a client's name refers to, or None if the name belongs to a real registry.
 
-        Build tools deploy the name that they pushed to, `localhost:PORT/skvaller.internal/app`, with the port of their
-        port-forward. For other registries only the agent's own port applies, since a real registry on another port
-        may well have a repository `docker.io/library/busybox`.
+        Build tools deploy the name that they pushed to, such as `localhost:PORT/skvaller.internal/app`, where PORT
+        belongs to their port-forward. Before `skvaller.internal`, the loopback prefix is therefore removed whatever its
+        port is. Before any other registry it is removed only if it has the agent's own port, because a real registry on
+        another port may well have a repository `docker.io/library/busybox`.
         """
         if repository.registry not in self and names_loopback(repository.registry):
             first, _, rest = repository.name.partition("/")
@@ -152,7 +153,9 @@ class PushedImages:
 
 
 class PushedOrUpstream(Upstream):
-    """The registries, of which the cluster answers for those that take pushes. Their names never reach the DNS."""
+    """An `Upstream` that serves the registries that accept pushes from the cluster. Their names are never looked up in
+    DNS.
+    """
 
     def __init__(self, images: PushedImages, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -163,7 +166,7 @@ class PushedOrUpstream(Upstream):
         return await (self._images.resolve if self._is_pushed(request) else super().resolve)(request)
 
     async def authorize(self, request: Request) -> Descriptor:
-        """Every client may pull a pushed image."""
+        """Describe an object if the client is authorized to pull it. Every client may pull a pushed image."""
         return await (self._images.resolve if self._is_pushed(request) else super().authorize)(request)
 
     async def open(self, request: Request) -> Content:
@@ -175,7 +178,9 @@ class PushedOrUpstream(Upstream):
         return await (self._images.list if self._is_pushed(request) else super().list)(request)
 
     async def greet(self, registry: str, authorization: str | None) -> None:
-        """Pushed images need no login."""
+        """Request `/v2/` from a real registry. Does nothing for a registry that accepts pushes, which needs no
+        login.
+        """
         if registry not in self._images.registries:
             await super().greet(registry, authorization)
 
@@ -229,7 +234,9 @@ class ForPeers:
         self._both = FirstOf([images.directory.reader, others])
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. A pushed blob then stays, because the peer's client may skip its upload."""
+        """Describe an object. A pushed blob is then kept for a while, because the peer's client may skip
+        uploading it.
+        """
         descriptor = await self._source(request).resolve(request)
         if request.kind is Kind.BLOB and request.repository.registry in self._registries:
             self._directory.blobs.touch(descriptor.digest)
@@ -244,17 +251,17 @@ class ForPeers:
         return self._both if is_pushed else self._others
 
     def past_slots(self, with_slots: ASGIApp, without: ASGIApp) -> ASGIApp:
-        """An app that serves this node's pushed blobs `without` upload slots, and all other requests `with_slots`.
+        """Return an app that serves this node's pushed blobs without taking an upload slot.
 
-        A node that finds all slots taken normally goes to other nodes or the registry, but a pushed blob has no
-        registry.
+        Requests for those blobs go to the app `without`, and all other requests to the app `with_slots`. A peer that
+        finds all slots taken normally tries other nodes or the registry, but a pushed blob has no registry.
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
-            asked, is_here = read_path(scope["path"]), False
-            if asked is not None and read_registry(scope) in self._registries:
+            parsed_path, is_here = read_path(scope["path"]), False
+            if parsed_path is not None and read_registry(scope) in self._registries:
                 with suppress(InvalidDigestError):
-                    is_here = Digest.parse(asked.reference) in self._directory.blobs.sizes
+                    is_here = Digest.parse(parsed_path.reference) in self._directory.blobs.sizes
             await (without if is_here else with_slots)(scope, receive, send)
 
         return answer

@@ -15,25 +15,33 @@ class Timing:
     members_s: float = 2.0
     """How often the members, the images in use and the expiry dates are checked, and the known names are saved."""
     sweep_s: float = 30.0
-    """How often unused blobs are deleted, and a source for lost images is looked for."""
+    """How often unused blobs are deleted, and how often the node searches for a source of lost images."""
     retry_s: float = 0.25
+    """The first pause after a failed copy. It doubles with each failure."""
     decline_s: float = 30.0
-    """The first and the longest pause after a failed copy."""
+    """The longest pause after a failed copy, unless the node has so many copies to retry that it has to slow
+    down more.
+    """
     emptying_s: float = 10.0
-    """How long a node that stops keeping copies waits before it deletes any. It has to exceed the delay of gossip:
-    nodes that are drained at the same moment must not count on each other."""
+    """How long a node that stops keeping copies waits before it deletes any. It has to exceed the delay of gossip.
+    Otherwise nodes that are drained at the same moment would rely on each other's copies.
+    """
     confirm_s: float = 60.0
-    """How long a push waits for a second copy, plus one second for each `confirm_bytes_per_s`."""
+    """How long a push waits for a second copy, in addition to the time that `confirm_bytes_per_s` allows."""
     confirm_bytes_per_s: int = 2_000_000
+    """The assumed rate of copying. A push waits one more second for each this many bytes of the image."""
     removal_s: float = 2.0
-    """How long a removal waits until all holders have deleted the image."""
+    """The maximum time that a removal waits for all holders to delete the image."""
     joining_s: float = 5.0
     """How long a starting node waits for the records of other members before it trusts its own."""
     restart_s: float = 15.0
-    """How long after the last node that keeps copies has gone a push still waits for it to return."""
+    """How long pushes still wait for a node that keeps copies, after the last such node has gone. It may be
+    restarting.
+    """
     orphaned_s: float = 20.0
-    """How long a referrer has to be without its subject before a node votes to remove it. It has to exceed the delay
-    of gossip, because the subject may have just got another name."""
+    """How long a referrer has to be without its subject before a node votes to remove it. It has to exceed the delay of
+    gossip, because the subject may have been given another name that this node does not know yet.
+    """
 
 
 def monotonic() -> float:

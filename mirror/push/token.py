@@ -1,4 +1,6 @@
-"""The push token: it is derived from the cluster secret, and allows only to push, remove and prefetch pushed images."""
+"""The push token. It is derived from the cluster secret, and authorizes only operations on pushed images: pushing,
+removing and prefetching them, and draining a node.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ if TYPE_CHECKING:
     from gossip import ClusterSecret
 
 PREFIX: Final = "skvaller-push-"
-"""Marks credentials as ours, so that they are never forwarded to a registry."""
+"""The start of every push token. It identifies the token in credentials, so that it is never forwarded to a
+registry.
+"""
 ANONYMOUS: Final = f"{PREFIX}anonymous"
 """The bearer token of a client without credentials. It allows nothing that a request without a token could not do."""
 
@@ -29,7 +33,7 @@ class PushTokens:
         return self._tokens[0]
 
     def accepts(self, token: str) -> bool:
-        """Whether it is a push token. The comparison takes constant time."""
+        """Whether `token` is a valid push token. Each comparison takes constant time."""
         return any(hmac.compare_digest(token.encode(), each.encode()) for each in self._tokens)
 
 
@@ -54,5 +58,5 @@ def has_token(authorization: str) -> bool:
 
 
 def without_token(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """The headers of a request that may be forwarded to a registry."""
+    """Return a request's headers without any Authorization header that contains a push token."""
     return [each for each in headers if each[0] != b"authorization" or not has_token(each[1].decode("latin-1"))]

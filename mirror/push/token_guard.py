@@ -1,8 +1,8 @@
 """Keeps the push token from reaching a registry through a port that mirrors registries.
 
-A client that is logged in to the agent answers every challenge of the agent's address with the push token, and sends
-it to whichever token server (*realm*) the challenge names. So a registry's challenge is relayed with a realm on the
-agent, which sees the credentials first:
+A client that is logged in to the agent answers every challenge from the agent's address with the push token. It sends
+the token to whichever token server (*realm*) the challenge names. So when the agent relays a registry's challenge, it
+replaces the realm with a URL on the agent. The agent then sees the credentials first:
 
     the token request has               the agent
     no credentials                      redirects it to the registry's token server
@@ -10,7 +10,8 @@ agent, which sees the credentials first:
     other credentials in a form (POST)  redirects it
     other credentials in a header       fetches the token with them, since clients drop headers on a redirect
 
-The agent's realm carries the registry's realm and a MAC, so clients cannot name a server, and a restart loses nothing.
+The agent's URL contains the registry's realm and a MAC of it. So a client cannot make the agent contact a server of the
+client's choice, and the agent keeps no state that a restart could lose.
 
 Source: distribution's "Token Authentication Specification" and "OAuth2 Token Authentication".
 """
@@ -55,7 +56,9 @@ class TokenGuard:
         self._upstream = upstream
 
     def in_front_of(self, app: ASGIApp, itself: str = "") -> ASGIApp:
-        """Guard an app that serves all registries, or only the registry `itself`."""
+        """Return middleware that guards `app`. If the app serves only one registry, `itself` is that registry's
+        name.
+        """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
             async def send_guarded(message: Message) -> None:
@@ -75,7 +78,10 @@ class TokenGuard:
     def _with_own_realm(
         self, headers: list[tuple[bytes, bytes]], scope: Scope, itself: str
     ) -> list[tuple[bytes, bytes]]:
-        """The challenge is written anew, because a client might find a second realm in the registry's text."""
+        """Return the headers with a bearer challenge that names the agent's realm.
+
+        The challenge is rebuilt rather than edited, because a client might find a second realm in the registry's text.
+        """
         bearers = [value for name, value in headers if name == _CHALLENGE and b"bearer" in value.lower()]
         others = [(name, value) for name, value in headers if name != _CHALLENGE or value not in bearers]
         challenge = Challenge.find(("www-authenticate", each.decode(errors="replace")) for each in bearers)
@@ -103,12 +109,12 @@ class TokenGuard:
             form = unquote((await http.body()).decode("latin-1"))
         except ClientDisconnect:
             return _refusal(400, "the request is incomplete")
-        is_ours = PREFIX in f"{form} {query}" or any(map(has_token, http.headers.getlist("authorization")))
-        if is_ours:
+        has_push_token = PREFIX in f"{form} {query}" or any(map(has_token, http.headers.getlist("authorization")))
+        if has_push_token:
             query = [(name, value) for name, value in query if name in {"service", "scope"} and PREFIX not in value]
             authorization = None
         url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}" if query else realm
-        if not is_ours and authorization is None:
+        if not has_push_token and authorization is None:
             return Response(status_code=307, headers={"Location": quote(url, safe=_URL_CHARACTERS)})
         if http.method != "GET":
             return _refusal(404, "request a token with GET")  # which clients then do

@@ -1,4 +1,4 @@
-"""Writes one blob into `push_dir`, and verifies it on the way."""
+"""Writes one blob into `push_dir`, and hashes it while it is written."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ WRITE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Upload:
-    """A blob on its way into the directory. It ends with `commit` or `abort`; `abort` after `commit` does nothing."""
+    """A blob that is being written to the directory. End it with `commit` or `abort`. After a successful `commit`,
+    `abort` does nothing.
+    """
 
     def __init__(self, files: Files, blobs: Blobs, algorithm: str) -> None:
         self.size = 0
@@ -35,7 +37,9 @@ class Upload:
         self._ended = False
 
     async def append(self, chunks: AsyncIterable[bytes]) -> None:
-        """Add bytes. A thread writes one batch while the next arrives. Raises `NoSpaceError`; then `abort`."""
+        """Add bytes. A thread writes one batch while the next arrives. Raises `NoSpaceError`, after which the caller
+        must call `abort`.
+        """
         batch: list[bytes] = []
         size = 0
         async for chunk in chunks:
@@ -48,7 +52,11 @@ class Upload:
         await self._written()
 
     async def commit(self, digest: Digest) -> None:
-        """Keep the blob. Raises `CorruptError` if it has another digest, and `NoSpaceError`; then `abort`."""
+        """Verify the blob and add it to the directory.
+
+        Raises `CorruptError` if its bytes have another digest, and `NoSpaceError`. After an error the caller must call
+        `abort`.
+        """
         actual = await self._files.change(self._finish, digest.algorithm)
         if actual != digest:
             raise CorruptError(f"the {self.size} bytes that arrived have the digest {actual}, not {digest}")

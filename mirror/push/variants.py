@@ -37,13 +37,17 @@ class Variant:
 
     @property
     def platform(self) -> str:
-        """Such as linux/amd64; "" for an artifact or an attestation."""
+        """The platform, such as linux/amd64, or "" for an artifact or an attestation."""
         name = platform_of(self.descriptor.get("platform"))
         return "" if name.startswith("unknown/") else name
 
 
 def variants(root: Digest, read: Callable[[Kind, Digest], bytes], has: Callable[[Digest], bool]) -> list[Variant]:
-    """The manifests of an image, which may be a single one. Raises what `read` raises, and `InvalidManifestError`."""
+    """Return the variants of the image `root`. An image without an index has one variant.
+
+    `read` returns an object's bytes, and `has` whether a manifest is present. Raises what `read` raises, and
+    `InvalidManifestError`.
+    """
     data = read(Kind.MANIFEST, root)
     first = Manifest.parse(data)
     own = {"mediaType": first.media_type, "digest": str(root), "size": len(data)}
@@ -77,10 +81,11 @@ def lacking_attestations(image: Sequence[Variant]) -> list[str]:
 
 
 def kept_variants(old: Sequence[Variant], new: Sequence[Variant]) -> list[Variant]:
-    """What stays of a tag's image when another one is loaded under that tag.
+    """Return the `old` variants of a tag that stay when the `new` ones are loaded under that tag.
 
-    An image for other platforms is the same release from another archive, so the old platforms stay. A different image
-    for one of the same platforms is a new build. Then nothing stays, or some nodes would keep running the old build.
+    If the new image has only other platforms, it is assumed to be the same release from another archive, so the old
+    platforms stay. A different manifest for one of the same platforms indicates a new build. Then no old variant stays,
+    because otherwise some nodes would keep running the old build.
     """
     digests, listed = {each.digest for each in new}, {each.platform for each in new} - {""}
     kept = [each for each in old if each.is_present and each.digest not in digests]
@@ -89,14 +94,16 @@ def kept_variants(old: Sequence[Variant], new: Sequence[Variant]) -> list[Varian
 
 
 def index_of(image: Iterable[Variant]) -> bytes:
-    """An index of the variants that are present. Their order does not change its digest."""
+    """Build an index of the variants that are present. They are sorted, so their order does not affect its digest."""
     present = sorted((each for each in image if each.is_present), key=lambda v: (not v.platform, v.platform, v.digest))
     document = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [each.descriptor for each in present]}
     return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
 
 def subject_of_tag(tag: str) -> Digest | None:
-    """The image that a tag such as sha256-HEX.sig belongs to, as cosign and the referrers tag schema name them."""
+    """Return the subject that a tag such as sha256-HEX.sig names, or None. cosign and the OCI referrers tag schema use
+    such tags.
+    """
     match = _REFERRER_TAG.fullmatch(tag)
     return Digest("sha256", match[1]) if match else None
 

@@ -1,4 +1,4 @@
-"""Decompresses a stream in the format that its first bytes name, without seeking."""
+"""Detects a stream's compression from its first bytes, and decompresses the stream without seeking."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 MAGIC_BYTES: Final = 6
+"""The number of leading bytes that are needed to detect the compression."""
 _MAGIC: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ\0": "xz", b"BZh": "bzip2"}
 
 
 def compression_of(head: bytes) -> str:
-    """gzip, zstd, xz, bzip2, or "" for none. `head` are the first `MAGIC_BYTES`."""
+    """Return "gzip", "zstd", "xz", "bzip2", or "" for no compression. `head` is a stream's first `MAGIC_BYTES`."""
     if head[1:4] == b"\x2a\x4d\x18" and head[0] >> 4 == 5:  # a skippable frame, with which pzstd begins
         return "zstd"
     return next((name for magic, name in _MAGIC.items() if head.startswith(magic)), "")
@@ -67,7 +68,7 @@ def _with(opener: Callable[[IO[bytes]], Any]) -> Callable[[IO[bytes]], Iterator[
 
 
 def _xz(stream: IO[bytes]) -> Iterator[bytes]:
-    """Decompress xz with a memory limit. `lzma.open` has none, and a header may ask for 4 GB."""
+    """Decompress xz with a memory limit. `lzma.open` has no limit, and an xz header can demand 4 GB."""
     data = stream.read(COPY_BYTES)
     while compression_of(data[:MAGIC_BYTES]) == "xz":
         decompressor = lzma.LZMADecompressor(memlimit=WINDOW_BYTES_MAX)

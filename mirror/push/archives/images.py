@@ -44,7 +44,8 @@ _IMAGE_ID: Final = re.compile(r"(?:sha256:)?([0-9a-f]{64})(?:\.json)?")
 class Blob:
     """A layer or a config, and how to read it.
 
-    `release(n)` frees the temporary space of its first n bytes. It is None if the blob is not in a temporary copy.
+    `release(n)` frees the disk space that the blob's first n bytes take in the archive's temporary copy. `release` is
+    None if the archive is read without such a copy.
     """
 
     digest: Digest
@@ -60,18 +61,18 @@ class Image:
     names: list[str] = field(default_factory=list)
     """The image's names, exactly as the archive has them."""
     tags: list[str] = field(default_factory=list)
-    """Tags without a repository."""
+    """The tags that the archive lists for the image without naming a repository."""
     manifests: dict[Digest, bytes] = field(default_factory=dict)
     """The manifests whose content is complete, in the order in which to push them. The root is last."""
     blobs: dict[Digest, Blob] = field(default_factory=dict)
     variants: list[Variant] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
-    """The platforms that its index lists and the archive lacks."""
+    """The platforms that the image's index lists but the archive lacks."""
     subject: Digest | None = None
     referrers: list[Image] = field(default_factory=list)
-    """Signatures, SBOMs and the like, of the image, of its platforms and of each other."""
+    """Signatures, SBOMs and the like. Each refers to the image, to one of its platforms or to another referrer."""
     has_own_digest: bool = True
-    """False if the archive has no usable manifest, so that one was made."""
+    """False if the archive has no usable manifest for the image, so the reader has built one."""
 
     @property
     def root(self) -> Digest:
@@ -87,9 +88,13 @@ def read_archive(
     bytes_max: int = limits.UNPACKED_BYTES_MAX,
     guard: DiskGuard | None = None,
 ) -> Iterator[list[Image]]:
-    """The images in a directory, a file or a stream, readable inside the context. Raises `ArchiveError`, `OSError`.
+    """Yield the images in a directory, a file or a stream. Their blobs can be read until the context ends.
 
-    `wanted` selects images by name, tag or digest; the others may be incomplete. `bytes_max` limits the temporary copy.
+    - `wanted` selects images by name, tag or digest. An image that is not selected may be incomplete without an error.
+    - `bytes_max` limits the temporary copy that a piped or compressed archive needs.
+    - `guard` keeps that copy from filling the disk.
+
+    Raises `ArchiveError` and `OSError`.
     """
     with ExitStack() as stack:
         files: _Directory | Tar
@@ -118,7 +123,7 @@ def read_archive(
 
 
 def blob_path(digest: Digest) -> str:
-    """Where a layout has an object."""
+    """Return the path of an object inside an OCI layout."""
     return f"blobs/{digest.algorithm}/{digest.hex}"
 
 
@@ -188,14 +193,18 @@ class _Reader:
             except _MissingError as error:
                 incomplete[digest] = error
         images = _with_referrers([image for digest, image in listed.items() if digest not in incomplete])
-        for digest, lack in incomplete.items():
+        for digest, missing_error in incomplete.items():
             image = listed[digest]  # without a name, it is a platform or an attestation that the tool did not export
             if (image.names or image.tags or not images) and self._select(image, digest):
-                raise lack
+                raise missing_error
         return [image for image in images if self._select(image, image.root)]
 
     def _add(self, image: Image, digest: Digest, depth: int, listed: Budget) -> Digest | None:
-        """Add a manifest with all that it lists, or raise `_MissingError`. Returns its subject."""
+        """Add a manifest and all objects that it lists to `image`. Return the manifest's subject.
+
+        Raises `_MissingError` if the archive lacks the manifest or one of its blobs, or if an index has no complete
+        platform. `depth` is the number of nesting levels that are still allowed.
+        """
         data = self._read(blob_path(digest))
         if not digest.matches(data) or not depth:
             raise ArchiveError(f"the manifest {digest} is damaged" if depth else "the indexes are nested too deeply")
@@ -206,7 +215,7 @@ class _Reader:
             if part.kind is Kind.BLOB and not (part.foreign and self._files.size(blob_path(part.digest)) is None)
         ]
         image.blobs |= {blob.digest: blob for blob in blobs}
-        entries, lack, has_image = manifest.document.get("manifests") or [], None, False
+        entries, missing_error, has_image = manifest.document.get("manifests") or [], None, False
         listed.spend(len(entries))
         for entry in entries:
             platform = platform_of(entry.get("platform"))
@@ -214,10 +223,10 @@ class _Reader:
                 self._add(image, Digest.parse(entry["digest"]), depth - 1, listed)
                 has_image |= not platform.startswith("unknown/")  # that is an attestation
             except _MissingError as error:
-                lack = error
+                missing_error = error
                 image.missing.append(platform)
-        if lack and not has_image:
-            raise _MissingError(f"the archive has no platform's image completely: {lack}")
+        if missing_error and not has_image:
+            raise _MissingError(f"the archive has no platform's image completely: {missing_error}")
         image.manifests[digest] = data
         return manifest.subject
 
@@ -230,10 +239,10 @@ class _Reader:
         return _entries(json.loads(self._read("manifest.json")))
 
     def _repair(self, images: list[Image], entries: list[Any]) -> None:
-        """Correct the layout that Docker 25.0 writes from its manifest.json, which is all that `docker load` reads.
+        """Correct the images in a layout written by Docker 25.0, using the `entries` of its manifest.json.
 
         That layout omits images that were saved by ID or digest (moby/moby#47210), and 25.0.0 lists the layers in the
-        wrong order (moby/moby#47150).
+        wrong order (moby/moby#47150). `docker load` is not affected, because it reads only manifest.json.
         """
         by_path = {blob_path(digest): image for image in images for digest in image.blobs}
         for entry in entries:
@@ -281,7 +290,7 @@ class _Reader:
         image.variants = variants(image.root, lambda kind, _: config if kind is Kind.BLOB else data, lambda _: True)
 
     def _layer(self, path: str) -> tuple[Blob, str, str]:
-        """A layer, its media type, and the digest of its uncompressed bytes ("" if it cannot be decompressed)."""
+        """Return a layer, its media type, and the digest of its uncompressed bytes ("" if decompression fails)."""
         size = self._size(path)
         with self._files.open(path) as file:
             compression = compression_of(file.read(MAGIC_BYTES))
@@ -299,7 +308,7 @@ class _Reader:
                 return blob, _LAYER, ""
         if compression in {"gzip", "zstd"}:
             return blob, f"{_LAYER}+{compression}", str(diff_id)
-        # Docker loads xz and bzip2 layers, but a manifest cannot name them.
+        # Docker loads xz and bzip2 layers, but no media type exists for them, so they are pushed uncompressed.
         return Blob(diff_id, unpacked, lambda: decompressed(blob.open())), _LAYER, str(diff_id)
 
     # Files.
@@ -333,7 +342,7 @@ def _entries(listed: list[Any] | None) -> list[Any]:
 
 
 def _listed(entries: list[Any]) -> dict[Digest, Image]:
-    """The entries of `index.json`, with their names and nothing else yet."""
+    """Return an `Image` for each digest in `index.json`, with only its names, tags and subject filled in."""
     images: dict[Digest, Image] = {}
     for entry in entries:
         annotations = entry.get("annotations") or {}

@@ -5,32 +5,39 @@ from __future__ import annotations
 from typing import Final
 
 COPY_BYTES: Final = 1024 * 1024
+"""The number of bytes that are read or copied at a time."""
 UNPACKED_BYTES_MAX: Final = 1_000_000_000_000
-"""The size of the temporary copy of a piped or compressed archive, unless the caller sets a lower limit."""
+"""The maximum size of the temporary copy of a piped or compressed archive, unless the caller sets a lower limit."""
 ENTRIES_MAX: Final = 32_768
-"""Files, directories and links. Docker's older format has four for each layer."""
+"""The maximum number of files, directories and links. Docker's older format has four entries for each layer."""
 PATH_BYTES_MAX: Final = 1024
 HEADER_BYTES_MAX: Final = 64 * 1024
-"""All tar headers of one entry: long names, extended attributes and the map of a sparse file."""
+"""The maximum size of one entry's tar headers, with long names, extended attributes and the map of a sparse file."""
 HEADERS_BYTES_MAX: Final = 48_000_000
+"""The maximum total size of all entries' tar headers."""
 GLOBAL_FIELDS_MAX: Final = 64
-"""Fields of global pax headers, which `tarfile` copies for each entry."""
+"""The maximum number of fields in global pax headers. `tarfile` copies these fields for each entry."""
 HOLE_BYTES_MAX: Final = 4_000_000_000
+"""The maximum total size of the holes in all sparse files. A hole is a run of zeros that the archive does not store."""
 SPARSE_PIECES_MAX: Final = 100_000
-"""These two are sums over all sparse files."""
+"""The maximum total number of data regions in all sparse files."""
 LINKS_MAX: Final = 8
-"""The length of a chain of links."""
+"""The maximum number of entries that are visited while following links to a file."""
 WINDOW_BYTES_MAX: Final = 130 * 1024 * 1024
-"""The memory of the xz decompressor, twice what `xz -9` needs. zstd has a similar limit of its own."""
+"""The memory limit of the xz decompressor, twice what `xz -9` needs. zstd has a similar limit of its own."""
 LISTED_MAX: Final = 8192
-"""Entries of `index.json` or `manifest.json`."""
+"""The maximum number of entries in `index.json` or `manifest.json`."""
 JSON_BYTES_MAX: Final = 64_000_000
-"""All manifests and configurations. One that is listed twice counts twice, because it is read twice."""
+"""The maximum total size of all manifests and configurations. One that is listed twice counts twice, because it is read
+twice.
+"""
 LAYER_BYTES_FREE: Final = 2_000_000_000
+"""The total number of bytes that layers may unpack to, in addition to what `LAYER_RATIO_MAX` allows."""
 LAYER_RATIO_MAX: Final = 1100
-"""Layers that are unpacked to verify them may grow by this factor, beyond `LAYER_BYTES_FREE`. gzip reaches 1,032."""
+"""The factor by which compressed layers may grow when they are unpacked for verification. gzip reaches 1,032."""
 
 CUT: Final = "the archive is cut off; copy or save it again"
+"""The error message for a truncated archive."""
 
 
 class ArchiveError(Exception):
@@ -38,7 +45,7 @@ class ArchiveError(Exception):
 
 
 class Budget:
-    """A sum with a limit. `what` is its unit in the plural, for the message."""
+    """A running total with a limit. `what` names the unit in the plural, for the error message."""
 
     def __init__(self, limit: int, what: str) -> None:
         self._limit = limit
@@ -46,11 +53,11 @@ class Budget:
         self.left = limit
 
     def spend(self, amount: int) -> None:
-        """Raises `LimitError` once the sum is above the limit."""
+        """Add `amount` to the total. Raises `LimitError` if the total is then above the limit."""
         self.left -= amount
         if self.left < 0:
             raise LimitError(f"the archive has more than {self._limit:,} {self._what}, which is the limit")
 
 
 class LimitError(ArchiveError):
-    """The archive is beyond one of the limits."""
+    """The archive exceeds one of the limits."""

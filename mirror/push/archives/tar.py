@@ -20,7 +20,12 @@ if TYPE_CHECKING:
 
 
 class Tar:
-    """Reads the table of contents. Raises `ArchiveError` and `OSError`. The files are readable until `stack` closes."""
+    """A tar archive, whose files are readable until `stack` closes.
+
+    The constructor reads the table of contents, and raises `ArchiveError` and `OSError`. A piped or compressed archive
+    is first copied to a temporary file of at most `bytes_max` bytes. `is_cut` is true if the archive lacks its end
+    marker.
+    """
 
     def __init__(self, stack: ExitStack, stream: IO[bytes], bytes_max: int, guard: DiskGuard) -> None:
         self._copy = None
@@ -48,7 +53,7 @@ class Tar:
         return self._copy is not None
 
     def size(self, name: str) -> int | None:
-        """The size of a file; None if there is none."""
+        """Return the size of a file, or None if the archive has no regular file of that name."""
         member = self._find(name)
         return None if member is None else member.size
 
@@ -103,7 +108,9 @@ class Tar:
 
 
 class _Headers:
-    """Limits what `tarfile` reads while it parses headers, because it keeps them in memory whatever their size."""
+    """A file wrapper that limits how many header bytes `tarfile` reads. `tarfile` keeps headers of any size in
+    memory.
+    """
 
     def __init__(self, file: IO[bytes] | TemporaryCopy) -> None:
         self._file = file
@@ -135,7 +142,7 @@ def _is_plain_file(stream: IO[bytes]) -> bool:
 
 
 def _check_start(head: bytes) -> None:
-    """Refuse what is not a tar file, and say what it is."""
+    """Raise `ArchiveError` unless `head` is the start of a tar file. The message says what the input seems to be."""
     if not head:
         raise ArchiveError("the input is empty; with `kubectl exec`, add -i")
     if head[257:262] == b"ustar":

@@ -1,8 +1,8 @@
 """Copies a stream to a temporary file, so that `skvaller load` can seek in it: most archives have the manifest last.
 
-The copy grows only as far as it is read, so a file that is not an archive is refused before it takes any space. It
-shrinks again as the layers are sent, so that it and the agent's own copy together need little more than the archive's
-size.
+The copy grows only as far as it is read, so a file that is not an archive is refused after its first block. The copy
+shrinks again as the layers are sent to the agent. The temporary copy and the agent's stored blobs therefore need little
+more than the archive's size together.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ if TYPE_CHECKING:
     from mirror.core.disk import DiskGuard
 
 TRAILER_BYTES_MAX: Final = 16 * 1024 * 1024
+"""The maximum number of bytes that `finish` reads after the end of the archive."""
 _ADVICE: Final = "load it from an uncompressed file, which needs no copy"
 
 
 class TemporaryCopy:
-    """The first `bytes_max` of a stream, in a file without a name. Reading raises `ArchiveError` and `OSError`."""
+    """A seekable copy of a stream, in an unnamed file of at most `bytes_max` bytes. Reading raises `ArchiveError` and
+    `OSError`.
+    """
 
     def __init__(self, stream: IO[bytes], bytes_max: int, guard: DiskGuard) -> None:
         self._stream = stream
@@ -40,7 +43,7 @@ class TemporaryCopy:
         self._file.close()
 
     def seekable(self) -> bool:
-        """Always."""
+        """Return True."""
         return True
 
     def tell(self) -> int:
@@ -60,14 +63,20 @@ class TemporaryCopy:
         return data
 
     def finish(self) -> None:
-        """Read on to the end of the stream, where a compressed one has its checksum. Its writer waits for that too."""
+        """Read and discard the rest of the stream, up to `TRAILER_BYTES_MAX`.
+
+        A compressed stream has its checksum at the end. Also, the program that writes to the pipe waits until its
+        output has been read.
+        """
         for _ in range(TRAILER_BYTES_MAX // COPY_BYTES):
             if not self._stream.read(COPY_BYTES):
                 break
         self._stream = self._file  # which is at its end
 
     def release(self, start: int, end: int) -> None:
-        """Free the disk space of a range, which then reads as zeros. Only Linux can, on most file systems."""
+        """Free the disk space of a range, which then reads as zeros. This works only on Linux, on most file systems.
+        Elsewhere it does nothing.
+        """
         start += -start % mmap.ALLOCATIONGRANULARITY
         end -= end % mmap.ALLOCATIONGRANULARITY
         if start < end and hasattr(mmap, "MADV_REMOVE"):

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class ArchiveWriter:
-    """Add the objects, then name the images, then `finish`."""
+    """Writes one archive. Add the objects first, then add the images and referrers, then call `finish`."""
 
     def __init__(self, output: IO[bytes]) -> None:
         self._output = output
@@ -40,7 +40,9 @@ class ArchiveWriter:
         self._written.add(digest)
 
     def add_image(self, name: str, descriptor: dict[str, Any], runnable: Manifest | None) -> None:
-        """Name an image. `runnable` is its manifest for Docker versions that do not read an index."""
+        """List an image under `name`. `runnable` is the single-platform manifest to list in `manifest.json`, for Docker
+        versions that do not read an index.
+        """
         tag = {} if "@" in name else {REFERENCE: name.rpartition(":")[2]}
         self._index.append(descriptor | {"annotations": {NAME: name, **tag}})
         if runnable is not None:
