@@ -3,10 +3,11 @@
 A node has few upload slots, and a download holds one until its last byte. A node's own runtime reads fast and requests
 only three layers at a time, but a job may read slowly and request many. So a job agent:
 
-- downloads every blob completely and at full speed, and its clients read that copy.
+- downloads a blob completely and at full speed, and lets its clients read that copy.
 - downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait.
 - streams a blob that does not fit its cache from the registry, separately for each client and at that client's speed.
-  No node follows such a stream. It comes from a member only if the registry fails, and then `DOWNLOADS_MAX` applies.
+  No other node reads from such a stream. If the registry fails, the blob is streamed from a member instead, and then
+  counts towards `DOWNLOADS_MAX`.
 """
 
 from __future__ import annotations
@@ -36,21 +37,29 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.single_flight import Transfers
 
 DOWNLOADS_MAX: Final = 2
-"""Half of a node's default upload slots. Two downloads fill a link, so raising it mostly takes slots from the nodes."""
+"""The maximum number of concurrent downloads from other members: half of a node's default upload slots. Two downloads
+already fill a link, so a higher value would mostly take slots away from the nodes' pulls.
+"""
 REGISTRY_DOWNLOADS_MAX: Final = 32
+"""The maximum number of concurrent downloads from registries into the cache. It is below the number of blobs that the
+store writes at a time (`mirror.stores.oci_layout.INGESTS_MAX`), so that the store can keep every blob.
+"""
 REGISTRY_DOWNLOADS_PER_CLIENT_MAX: Final = 24
-"""Fewer than the store writes at a time (`mirror.stores.oci_layout.INGESTS_MAX`), so that it keeps every blob."""
+"""The maximum number of those downloads for one client."""
 NO_SPACE_S: Final = 60.0
-"""How long a blob that did not fit is passed through before the agent tries to cache it again."""
+"""How long a blob that did not fit is streamed without caching, before the agent tries to cache it again."""
 RETRY_PAUSES_S: Final[tuple[float, ...]] = (2.0, 4.0, 8.0, 16.0)
-"""Buildah and skopeo retry a registry's 429, but not the agent's 503, so the agent retries a blob for them. It retries
-other failures once, because one failed request would fail all the jobs that share it."""
+"""The pauses between the retries of a blob that hit the registry's rate limit. Buildah and skopeo retry a registry's
+429, but not the agent's 503, so the agent retries for them. Other failures are retried only once, so that a single
+failed request does not fail all the jobs that share it.
+"""
 
 
 class Downloads:
-    """A `Source` in front of `pull`, which fills `store` and `transfers` from `peers` and `registries`.
+    """A `Source` that limits a job agent's concurrent downloads, and completes each at full speed.
 
-    `is_remote` says whether another member holds a blob that this agent lacks.
+    - `pull` is the agent's ordinary source. It downloads from `peers` and `registries` into `store` and `transfers`.
+    - `is_remote` returns whether another member holds a blob that this agent lacks.
     """
 
     def __init__(
@@ -77,7 +86,7 @@ class Downloads:
         self._finishing: set[asyncio.Task[None]] = set()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. That takes no upload slot."""
+        """Describe an object. This does not wait for a download slot, because a HEAD takes no upload slot on a node."""
         try:
             return await self._pull.resolve(request)
         except OverQuotaError:
@@ -86,7 +95,7 @@ class Downloads:
         return await self._registries.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """Open an object, if necessary after a wait. Raises `SourceError`."""
+        """Open an object, after waiting for a download slot if it needs one. Raises `SourceError`."""
         pauses_s = RETRY_PAUSES_S if request.kind is Kind.BLOB and stays_with_mirror(request) else ()
         request = replace(request, user_agent="")  # with a runtime's User-Agent, `pull` would read ahead past the limit
         try:
@@ -154,7 +163,7 @@ class Downloads:
         return request, content
 
     async def _hold_until_downloaded(self, turn: AsyncExitStack, digest: Digest) -> None:
-        """Keep the slot until the download ends, because it continues even without clients."""
+        """Keep the download slot until the download ends. The download continues even if all its clients have left."""
         async with turn:
             for transfer in [each for _, each in self._transfers if each.content.descriptor.digest == digest]:
                 with suppress(UnavailableError):
@@ -187,6 +196,8 @@ class _PassThrough:
 
 
 class _BodyWithTurn(ObservedBody):
+    """A body that releases its download slot when it is closed."""
+
     def __init__(self, body: Body, turn: AsyncExitStack) -> None:
         super().__init__(body)
         self._turn = turn

@@ -1,4 +1,7 @@
-"""A semaphore that is fair between clients: the next permit, or *turn*, goes to the waiting client with the fewest."""
+"""A semaphore that is fair between clients.
+
+A permit is called a *turn*. The next turn goes to the waiting client that currently holds the fewest.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ CLIENT: Final[ContextVar[str]] = ContextVar("client", default="")
 
 
 class Turns:
-    """Runs at most `total_max` turns at a time, and `per_client_max` for one client."""
+    """Grants at most `total_max` turns at a time, and at most `per_client_max` of them to one client."""
 
     def __init__(self, total_max: int, per_client_max: int) -> None:
         self._total_max = total_max
@@ -28,7 +31,10 @@ class Turns:
 
     @asynccontextmanager
     async def take(self, key: Hashable = None) -> AsyncIterator[None]:
-        """Wait for a turn. Callers with the same `key` share one, which starts when the first of them is next."""
+        """Wait for a turn, and hold it until the context ends.
+
+        Callers with the same `key` share one turn. It starts as soon as any of them reaches the front of the queue.
+        """
         key = object() if key is None else key
         turn = self._turns.setdefault(key, _Turn())
         turn.users += 1

@@ -1,13 +1,15 @@
 """Refuses an image index if the registry's rate limit would keep a job from getting its platform's manifest next.
 
-Buildah, podman and skopeo stay with the host that served the index, and do not say which platform they want. Fetching
-every platform's manifest would count as one pull each. So before it serves an index, the agent fetches:
+Buildah, podman and skopeo request the rest of an image from the host that served the index. They do not say which
+platform they want. The agent cannot fetch every platform's manifest in advance, because the registry counts each as one
+pull. So before it serves an index, the agent fetches:
 
 - the manifests for the platforms of the cluster's nodes, on which the jobs run;
 - any other manifest that it has recently failed to deliver, so that the retry of a cross-platform build works.
 
-If the rate limit prevents that, the job gets an error for the index, and asks the registry with its own login. After
-any other failure the registry would do no better, so one available platform is enough.
+If the rate limit blocks one of these manifests, the job gets an error for the index, and falls back to the registry
+with its own login. After any other failure, falling back would not help the job. In that case the index is refused only
+if all these manifests are unavailable.
 """
 
 from __future__ import annotations
@@ -33,17 +35,23 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor
 
 CHECK_S_MAX: Final = 3.0
-"""After this time the index is served unchecked. A rate limit shows sooner, and more would delay jobs in an outage."""
+"""The time limit for fetching a manifest that the index lists. After it, the manifest counts as available. A rate limit
+is reported sooner than this, and a longer wait would delay jobs during an outage.
+"""
 MISSED_S: Final = 3600.0
-"""How long a manifest that a job failed to get is checked with its index. While it fails, all jobs are refused the
-index.
+"""How long a manifest that a job failed to get, because of the rate limit, is fetched before its index is served. While
+that fetch hits the rate limit, the index is refused for all jobs.
 """
 MISSED_MAX: Final = 8
-"""How many such manifests are checked for one index."""
+"""The maximum number of such manifests that are fetched for one index."""
 
 
 class WholeIndexes:
-    """Wraps a source that serves a manifest only if its blobs are available. `platforms` returns those of the nodes."""
+    """Checks an index's manifests before serving the index.
+
+    `source` must serve a manifest only if its blobs are available. `platforms` returns the platforms of the cluster's
+    nodes.
+    """
 
     def __init__(self, source: Source, platforms: Callable[[], Iterable[str]]) -> None:
         self._source = source
@@ -52,7 +60,7 @@ class WholeIndexes:
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object without a check: these clients fetch manifests with GET."""
+        """Describe an object without a check, because Buildah, podman and skopeo fetch manifests with GET."""
         return await self._source.resolve(request)
 
     async def open(self, request: Request) -> Content:
@@ -80,7 +88,10 @@ class WholeIndexes:
                 raise failure
 
     async def _failure(self, manifest: Request) -> SourceError | None:
-        """Why a manifest is unavailable. One that the registry lacks too does not count."""
+        """Fetch a manifest, and return the error if it is unavailable.
+
+        Returns None if the registry does not have the manifest either, or if the fetch times out.
+        """
 
         async def fetch() -> None:
             await (await self._source.open(manifest)).body.aclose()

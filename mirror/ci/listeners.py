@@ -1,4 +1,4 @@
-"""The apps behind a job agent's two ports, and the middleware that stands between them and the pod network."""
+"""The apps behind a job agent's two ports, and the middleware that limits and authenticates their requests."""
 
 from __future__ import annotations
 
@@ -34,19 +34,23 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Upstream
 
 RUNNING_MAX: Final = 192
+"""The maximum number of blob transfers that run at a time on one port. Further ones wait. The same limit applies
+separately to all other requests. Each transfer of an uncached blob takes more than 1 MiB of memory.
+"""
 RUNNING_PER_CLIENT_MAX: Final = 128
-"""How many blob transfers run on one port, and for one address. The same limits apply separately to other requests, and
-the rest wait. Each transfer of an uncached blob takes more than 1 MiB of memory.
-"""
+"""Like `RUNNING_MAX`, but for one client address."""
 REQUESTS_MAX: Final = 1920
-REQUESTS_PER_CLIENT_MAX: Final = 1024
-"""The hard limits on running plus waiting requests. They are below a port's connection limit,
-`mirror.core.http_server.request_limits.CONNECTIONS_MAX`.
+"""The maximum number of running plus waiting requests on one port. Further ones get 503. It is below a port's
+connection limit, `mirror.core.http_server.request_limits.CONNECTIONS_MAX`.
 """
+REQUESTS_PER_CLIENT_MAX: Final = 1024
+"""Like `REQUESTS_MAX`, but for one client address."""
 NEW_PULLS_SHARE: Final = 0.75
-"""Above this share of a hard limit, the mirror port refuses tags. The rest is reserved for pulls in progress."""
+"""The share of `REQUESTS_MAX` and `REQUESTS_PER_CLIENT_MAX` at which the mirror port refuses requests by tag, which
+start new pulls. The rest is reserved for pulls in progress.
+"""
 BLOB_WAIT_S_MAX: Final = 1800.0
-"""How long a request may wait for the downloads before its own."""
+"""How long a request for a blob may wait for the downloads that are ahead of it."""
 
 
 def create_mirror_app(
@@ -56,7 +60,10 @@ def create_mirror_app(
     refusals: RefusalObserver,
     upstream: Upstream,
 ) -> ASGIApp:
-    """The mirror port, for jobs on nodes with these `platforms`. It never answers 401 and serves no lists."""
+    """Create the app of the mirror port, for jobs on nodes with these `platforms`.
+
+    The app never responds with 401, and serves no tag or referrer lists.
+    """
     middleware = [
         Middleware(LimitMiddleware, refusals, NEW_PULLS_SHARE),
         Middleware(DockerHubMiddleware),
@@ -69,7 +76,7 @@ def create_mirror_app(
 def create_push_app(
     push: PushService, pull: Source, tokens: PushTokens, observer: Observer, refusals: RefusalObserver
 ) -> ASGIApp:
-    """The push port. It serves only pushed names, and every request needs the push token."""
+    """Create the app of the push port. It serves only pushed names, and every request needs the push token."""
     pushed = push.for_clients(pull, _NoMirror(), _NoMirror())
     middleware = [
         Middleware(PushTokenMiddleware, refusals, tokens),
@@ -80,24 +87,29 @@ def create_push_app(
 
 
 class LimitMiddleware:
-    """Makes requests wait their turn, and answers 503 at the hard limits, or for a tag at `tags_share` of them."""
+    """Limits the number of running requests, and queues the others.
+
+    It responds with 503 at `REQUESTS_MAX` or `REQUESTS_PER_CLIENT_MAX`. A request by tag gets 503 earlier, at
+    `tags_share` of those limits.
+    """
 
     def __init__(self, app: ASGIApp, refusals: RefusalObserver, tags_share: float = 1.0) -> None:
         self._app = app
         self._refusals = refusals
         self._tags_share = tags_share
         self._requests: Counter[str] = Counter()
-        # A transfer can take minutes, and clients do not wait that long for a manifest.
+        # Other requests have their own queue, because a transfer can take minutes and clients do not wait that long for
+        # a manifest.
         self._transfers = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
         self._others = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on in its turn, or answer 503."""
+        """Pass the request on once it may run, or respond with 503."""
         if scope["path"] == "/v2/":  # the readiness probe: a busy agent must stay in its Service
             await self._app(scope, receive, send)
             return
-        address, asked = (scope.get("client") or [""])[0], read_path(scope["path"])
-        share = self._tags_share if asked and ":" not in asked.reference else 1.0
+        address, parsed_path = (scope.get("client") or [""])[0], read_path(scope["path"])
+        share = self._tags_share if parsed_path and ":" not in parsed_path.reference else 1.0
         if self._requests[address] >= share * REQUESTS_PER_CLIENT_MAX or self._requests.total() >= share * REQUESTS_MAX:
             self._refusals.refused("busy")
             await _error(503, "UNAVAILABLE", "too many requests are waiting; add job agents")(scope, receive, send)
@@ -113,7 +125,10 @@ class LimitMiddleware:
 
 
 class DockerHubMiddleware:
-    """Treats a request that names no registry as one for Docker Hub, as Docker's `--registry-mirror` means it."""
+    """Treats a request that names no registry as a request for Docker Hub.
+
+    Docker sends such requests to the mirror in `--registry-mirror`.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -128,7 +143,7 @@ class DockerHubMiddleware:
 
 
 class PushTokenMiddleware:
-    """Requires the push token, for reading too."""
+    """Requires the push token for every request, including pulls."""
 
     def __init__(self, app: ASGIApp, refusals: RefusalObserver, tokens: PushTokens) -> None:
         self._app = app
@@ -150,7 +165,10 @@ class PushTokenMiddleware:
 
 
 class _NoMirror:
-    """The push port's source for names that do not take pushes."""
+    """A source that responds "not found" to everything.
+
+    The push port uses it for registries that do not accept pushes.
+    """
 
     async def resolve(self, request: object) -> NoReturn:
         raise NotFoundError("this port serves only pushed images; begin the image's path with skvaller.internal/")

@@ -1,7 +1,8 @@
 """Records which objects a registry has served anonymously, and when. Job agents share these *proofs* through gossip.
 
-A key is `J<day><hash>`: the day in Unix time (4 bytes, big-endian), and a hash of the repository, kind and digest. It
-has a day and not a time, so that all agents write the same key and renew it only once a day.
+A proof's key is `J<day><hash>`. The day counts from the Unix epoch (4 bytes, big-endian). The hash covers the object's
+repository, kind and digest. The key has a day rather than a time, so that all agents write the same key and renew it
+only once a day.
 """
 
 from __future__ import annotations
@@ -15,9 +16,13 @@ if TYPE_CHECKING:
 
 DAY_S: Final = 86400
 DAYS_MAX: Final = 7
-"""How long a proof stays valid during an outage. The longer, the longer an image that became private can be served."""
+"""The number of days for which a proof stays valid while the registry is unavailable. A higher value lets an image that
+has become private be served for longer.
+"""
 PROOFS_MAX: Final = 16384
-"""The limit per agent. The least recently used is dropped first. Every member keeps all proofs in its index."""
+"""The maximum number of proofs that one agent publishes. The least recently used one is dropped first. The limit is
+needed because every member keeps all agents' proofs in its index.
+"""
 
 
 class Proofs:
@@ -33,9 +38,9 @@ class Proofs:
         self._keep(name, _key(name, int(now // DAY_S)))
 
     def age_days(self, request: Request, now: float) -> int | None:
-        """The age of the newest proof: 0 for today, None if there is none.
+        """Return the age of the object's newest proof in days: 0 for today, or None if there is no valid proof.
 
-        This agent repeats a proof that it uses, so that the proof outlives the agent that made it.
+        This agent also publishes the proof that it finds, so that the proof outlives the agent that made it.
         """
         name, today = _hash(request), int(now // DAY_S)
         for age in range(DAYS_MAX + 1):

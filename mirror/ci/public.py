@@ -1,16 +1,17 @@
-"""What the mirror port serves: objects that a listed registry serves to anyone.
+"""The source of the mirror port. It serves only objects that a registry in `job_registries` serves to anonymous
+clients.
 
 Nodes also hold private images, and a public manifest can list any digest. So the registry must confirm every single
-object, in the requested repository, to an anonymous client:
+object, in the requested repository, to an anonymous client. Such a confirmation is a *proof* (`mirror.ci.proofs`):
 
 | the newest proof is | the agent |
 |---|---|
 | from today | serves the object |
-| older (`mirror.ci.proofs`) | asks the registry, and serves the object unless the registry refuses it |
+| older | asks the registry, and serves the object unless the registry refuses it |
 | missing | asks the registry, and serves the object only if the registry confirms it |
 
-The client's credentials are dropped, and a refusal becomes a 404 without the challenge. The client then asks the
-registry itself, with its own login.
+The client's credentials are dropped, and the registry's refusal becomes a 404 without the challenge. The client then
+falls back to the registry, with its own login.
 """
 
 from __future__ import annotations
@@ -38,18 +39,24 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Attesting
 
 RENEWAL_S_MAX: Final = 1.0
-"""How long a client waits for the registry to renew an older proof. A later answer is kept for the next client."""
+"""How long a client waits for the registry to renew an older proof. After that the object is served, and the renewal
+continues in the background.
+"""
 AVAILABLE_S: Final = 30.0
-"""How long a blob counts as available after a source has described it. Each job would otherwise ask for each blob."""
+"""How long a blob's descriptor is cached. Without the cache, each job would cause one HEAD for each blob."""
 
 _NOT_PUBLIC: Final = "the registry does not serve this to anonymous clients; pull it from the registry"
 
 
 class PublicSource:
-    """A `Source` for untrusted clients. `objects` serves digests, and `resolve_tag` is `Admission.resolve_for_jobs`.
+    """A `Source` for untrusted clients.
 
-    `allows` says whether the operator's settings let this port serve a name. `clock` is in seconds of Unix time.
-    `anonymous` shares tokens with downloads.
+    - `objects` serves objects by digest.
+    - `resolve_tag` resolves a tag; it is `Admission.resolve_for_jobs`.
+    - `registries` is asked to confirm that an object is public.
+    - `anonymous` caches anonymous tokens. It is passed in so that the downloads can use the same tokens.
+    - `allows` returns whether the operator's settings let this port serve a name.
+    - `clock` returns seconds of Unix time.
     """
 
     def __init__(
@@ -89,10 +96,14 @@ class PublicSource:
             return await self._objects.open(await self._admit(request))
 
     async def _admit(self, request: Request) -> Request:
-        """The request by digest, if that object is public."""
+        """Check that the object is public, and return the request by digest and without credentials.
+
+        Raises `NotFoundError` or `UnavailableError`.
+        """
         if not self._allows(request.repository, request.reference):
             raise NotFoundError(f"{request.repository} is not mirrored for jobs; see the setting job_registries")
-        # With all_or_nothing, `mirror.pull.sources` expects no commit and so suspects no peer when none follows.
+        # With `all_or_nothing`, `mirror.pull.sources` does not expect a runtime to commit the blob. It therefore does
+        # not suspect the serving peer when no commit follows.
         request = replace(request, authorization=None, protection="", all_or_nothing=True)
         try:
             request = request.by_digest(await self._digest(request))
@@ -139,7 +150,11 @@ def _key(request: Request) -> tuple[Repository, Kind, Digest]:
 
 @contextmanager
 def _errors_for_jobs(request: Request) -> Iterator[None]:
-    """Drop a refusal's challenge, and name a rate limit: Docker prints the mirror's error instead of the registry's."""
+    """Translate errors for jobs.
+
+    A refusal becomes "not found", without the challenge. A rate limit gets an explicit message, because Docker prints
+    the mirror's error instead of the registry's.
+    """
     try:
         yield
     except RefusedError as refusal:

@@ -1,4 +1,6 @@
-"""What the mirror port decides without I/O: which names it serves, and which clients depend on it."""
+"""The mirror port's rules that need no I/O: which names it serves, and which clients cannot fall back to the
+registry.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class JobRules:
-    """`listed` is the setting `job_registries`, and `pushed` has the registries that take pushes."""
+    """Decides which names the mirror port serves.
+
+    - `listed` is the setting `job_registries`.
+    - `pushed` has the registries that accept pushes.
+    - `policy` returns the current mirroring rules.
+    """
 
     listed: Container[str]
     pushed: Container[str]

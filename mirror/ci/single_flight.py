@@ -1,4 +1,4 @@
-"""Lets jobs share a request and its answer, so that the registry's load does not grow with their number."""
+"""Lets jobs share a request and its response, so that the registry's load does not grow with the number of jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ENTRIES_MAX: Final = 4096
-"""For each `Recent`. The oldest entry goes first."""
+"""The maximum number of entries in one `Recent` cache. The oldest entry is evicted first."""
 
 
 class SingleFlight(Generic[T]):
@@ -22,7 +22,10 @@ class SingleFlight(Generic[T]):
         self._running: dict[Hashable, asyncio.Task[T]] = {}
 
     async def run(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The result or the error of the call that is running for `key`, or else of this one."""
+        """Start `call` unless a call for `key` is already running.
+
+        Return the running call's result, or raise its error.
+        """
         task = self._running.get(key)
         if task is None:
             task = self._running[key] = asyncio.create_task(call())

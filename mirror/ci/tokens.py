@@ -1,8 +1,8 @@
-"""The tokens with which a job agent asks registries: anonymous ones, and those of the operator's account.
+"""The tokens that a job agent sends to registries: anonymous ones, and those of the operator's account.
 
-The account (`job_auth_file`) only raises the pull limit. It is used for an object only after the registry has confirmed
-that object to an anonymous client (`Request.confirmed_public`), so its private images stay private. If the account
-does not work, the agent downloads anonymously.
+The account (`job_auth_file`) serves only to get a higher pull limit. It is used for an object only after the registry
+has confirmed that object to an anonymous client (`Request.confirmed_public`), so the account's private images stay
+private. If the account does not work, the agent downloads anonymously.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TOKEN_S_MAX: Final = 3600.0
-"""How long a token is cached. The registry's 401 replaces it sooner."""
+"""How long a token is cached. A token is replaced earlier if the registry responds with 401."""
 LOGIN_PAUSE_S: Final = 300.0
 """How long a password is not used after it failed. Registries lock an account that fails too often."""
 
@@ -47,7 +47,10 @@ class Tokens:
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
-        """Ask with the cached token, and once more with a new one if the registry wants that. Raises `SourceError`."""
+        """Call `ask` with the request and the cached token. After a 401 with a challenge, retry once with a new token.
+
+        Raises `SourceError`.
+        """
         repository = request.repository
         header = self._headers.get(repository)
         try:
@@ -65,10 +68,13 @@ class Tokens:
 
 
 class Authenticated:
-    """The registries as a `Source` that adds the agent's own token to requests for confirmed objects.
+    """Wraps the registries, and adds the agent's own token to requests for objects that are confirmed as public.
 
-    It is the last step before the registry, so a download that waited or resumes still has a valid token.
-    `get_token` is `mirror.upstream.source.Upstream.token`, and `find_login` returns a Basic header, if there is one.
+    The token is added in the last step before the registry, so that a download that has waited or resumes still gets a
+    valid token.
+
+    - `get_token` fetches a bearer token; it is `mirror.upstream.source.Upstream.token`.
+    - `find_login` returns the account's Basic Authorization header for a repository, or None.
     """
 
     def __init__(

@@ -1,6 +1,7 @@
-"""Measures how much of an image has arrived: the blobs that this node has, plus those that the agent is sending now.
+"""Measures how much of an image has arrived: the blobs that this node has, plus the bytes that the agent is sending
+now.
 
-A runtime does not report the progress of a pull. If it bypasses the mirror, a layer is only counted once it is
+A runtime does not report the progress of a pull. If the runtime bypasses the mirror, a layer is counted only once it is
 complete.
 """
 
@@ -28,8 +29,9 @@ class Arrived(NamedTuple):
 class Arrivals:
     """Measures the progress of one image at a time.
 
-    `meaning` returns the last known digest of a name, `holds` whether this node has an object, and `running` the
-    responses that the agent is sending.
+    - `meaning` returns the digest that a name last resolved to, or None.
+    - `holds` returns whether this node has an object.
+    - `running` returns the responses that the agent is sending.
     """
 
     def __init__(
@@ -40,7 +42,7 @@ class Arrivals:
         running: Callable[[], Iterable[Entry]],
     ) -> None:
         self._store = store
-        self._meaning = meaning
+        self._last_digest = meaning
         self._holds = holds
         self._running = running
         self.objects: Collection[Digest] = ()
@@ -49,7 +51,7 @@ class Arrivals:
     async def look(self, repository: Repository, reference: Reference) -> Arrived | None:
         """Return the progress of an image, or None if its manifest has not arrived yet."""
         self.objects = ()
-        root = self._meaning(repository, reference)
+        root = self._last_digest(repository, reference)
         sizes = await image_objects(self._store, root) if root else None
         if sizes is None:
             return None

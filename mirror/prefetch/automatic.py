@@ -1,7 +1,8 @@
 """Creates prefetch jobs automatically: for a new node, for a rollout, and for images that have too few copies.
 
 `mirror.prefetch.new_node` and `mirror.prefetch.copies` make the decisions. This module passes them the state of the
-cluster and turns their results into jobs. `mirror.prefetch.following` does that for rollouts.
+cluster and turns their results into jobs. The jobs for rollouts are created by `mirror.prefetch.following`, which this
+module starts.
 """
 
 from __future__ import annotations
@@ -39,14 +40,21 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 2.0
+"""How often this node's advertised keys are updated, and how often a new node checks the conditions that it waits for.
+"""
 COPIES_S: Final = 60.0
-"""How often copies are counted. With 1,000 nodes and 100 images that takes 0.2 s of CPU, in steps of milliseconds."""
+"""How often the copies of the images in use are counted. With 1,000 nodes and 100 images, one count takes 0.2 s of CPU,
+split into steps of milliseconds.
+"""
 JOIN_IMAGES_MAX: Final = 100
+"""The maximum number of images that a new node fetches."""
 
 
 class Automatic:
-    """Adds prefetch jobs while the agent runs. `guessed` is called with the outcome of each rollout prediction. With
-    `needs_images_in_use`, all nodes advertise the images of their containers even if prefetching is off.
+    """Adds prefetch jobs while the agent runs.
+
+    - `guessed` is called with the outcome of each rollout prediction.
+    - `needs_images_in_use` makes all nodes advertise the images of their containers, even if prefetching is off.
     """
 
     def __init__(
@@ -99,7 +107,7 @@ class Automatic:
         self.following.used(uses)
 
     def is_needed(self, image: str) -> bool | None:
-        """Whether to keep a staged image (True), release it (False) or let it expire (None)."""
+        """Return whether to keep a staged image (True), release it (False) or let it expire (None)."""
         return image in self._needed or self.following.is_needed(image)
 
     async def run(self) -> NoReturn:
@@ -118,10 +126,10 @@ class Automatic:
             await asyncio.sleep(to_tick(LOOK_S))
 
     def _advertise(self) -> None:
-        """Advertise this node's prefetching flags, and its images in use if any member needs them.
+        """Advertise this node's prefetching flags. Also advertise its images in use, if any member needs them.
 
-        Each image adds a key of only 60 to 150 bytes, which the index stores once. Most clusters do not need these
-        keys, though.
+        Each image adds a key of 60 to 150 bytes, which the index stores once for all nodes. That is little, but most
+        clusters do not need these keys at all.
         """
         settings = self._settings()
         flags = []
@@ -151,9 +159,9 @@ class Automatic:
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:
-        hearing = Hearing(self._clock())
+        startup_wait = Hearing(self._clock())
         await _until(
-            lambda: hearing.is_over(
+            lambda: startup_wait.is_over(
                 self._clock(),
                 self._node.members(),
                 self._uses.who(UseWord.TOLD),

@@ -1,7 +1,8 @@
 """Makes a set of nodes prefetch images, and tracks them until all have finished or the timeout expires.
 
-The agent that received the command leads. It sends the images to a limited number of nodes at a time, and polls their
-progress. If it stops, the nodes that already have the job continue. A node whose agent restarts gets the job again.
+The agent that received the command leads the prefetch. It sends the list of images to a limited number of nodes at a
+time, and polls their progress. If the leading agent stops, the nodes that already have the job continue. If another
+node's agent restarts, that node gets the job again.
 """
 
 from __future__ import annotations
@@ -27,12 +28,15 @@ if TYPE_CHECKING:
     Ask = Callable[[str, bytes, float], Awaitable[bytes]]
 
 TURN_S: Final = 1.0
+"""The minimum pause between two rounds. In each round, every node that is working is polled once."""
 TURN_S_PER_NODE: Final = 0.005
-"""Nodes are polled once per round. A round lasts `TURN_S`, or longer if there are many nodes: 5 s for 1,000."""
+"""The pause between two rounds for each polled node, if the total exceeds the minimum: 5 s for 1,000 nodes."""
 ANSWER_S_MAX: Final = 3.0
+"""The timeout for one node's response."""
 AT_ONCE_MAX: Final = 64
 """The maximum number of requests that wait for a response."""
 RUNNING_MAX: Final = 8
+"""The maximum number of cluster-wide prefetches that one agent leads at the same time."""
 KEPT_MAX: Final = RUNNING_MAX
 """The number of cluster-wide prefetches that are remembered. Only finished ones are forgotten, oldest first."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
@@ -49,6 +53,7 @@ class Progress(Enum):
     DONE = "done"
     FAILED = "failed"
     LATE = "late"
+    """The node had not finished when the timeout expired."""
 
 
 @dataclass(slots=True)
@@ -68,7 +73,13 @@ class Follower:
 
 
 class Rollout:
-    """One cluster-wide prefetch, on `at_once` nodes at a time and within `timeout_s`. `ask` is `gossip.Node.ask`."""
+    """One cluster-wide prefetch of `images` on `members`.
+
+    - `ask` sends a request to a member; it is `gossip.Node.ask`.
+    - `at_once` is the maximum number of nodes that work at the same time.
+    - `timeout_s` limits the whole prefetch.
+    - `pushed` returns the digest of a pushed tag on this node.
+    """
 
     def __init__(
         self,
@@ -97,7 +108,7 @@ class Rollout:
 
     @property
     def ended(self) -> bool:
-        """Whether all nodes have ended."""
+        """Whether every node has finished, failed or timed out."""
         return all(node.ended for node in self._nodes)
 
     async def run(self) -> None:
@@ -106,10 +117,10 @@ class Rollout:
         while not self.ended and time.monotonic() < until:
             working = [node for node in self._nodes if node.progress is Progress.WORKING]
             waiting = [node for node in self._nodes if node.progress is Progress.WAITING]
-            asked = working + waiting[: max(0, self._at_once - len(working))]
-            await asyncio.gather(*(self._poll(node) for node in asked))
+            polled = working + waiting[: max(0, self._at_once - len(working))]
+            await asyncio.gather(*(self._poll(node) for node in polled))
             if not self.ended:
-                round_s = max(TURN_S, TURN_S_PER_NODE * len(asked))
+                round_s = max(TURN_S, TURN_S_PER_NODE * len(polled))
                 await asyncio.sleep(max(0.0, min(round_s, until - time.monotonic())))
         for node in self._nodes:
             if not node.ended:
@@ -121,9 +132,9 @@ class Rollout:
         missing = [image for image in self._images if image not in node.reports]
         async with self._slots:
             try:
-                question = write_question(missing or self._images, wish=bool(missing), pushed=self._pushed)
-                answer = await self._ask(node.name, question, ANSWER_S_MAX)
-                reports = {each.image: self._checked(each) for each in read_reports(answer)}
+                request = write_question(missing or self._images, wish=bool(missing), pushed=self._pushed)
+                response = await self._ask(node.name, request, ANSWER_S_MAX)
+                reports = {each.image: self._checked(each) for each in read_reports(response)}
             except UnansweredError:
                 node.progress, node.reason = Progress.WORKING, "it does not answer"
                 return
@@ -147,7 +158,8 @@ class Rollout:
     def _checked(self, report: Report) -> Report:
         """Treat "already present" as a failure for a pushed tag.
 
-        The node may have any earlier build under that tag, and agents of 0.2.0 do not pull it again.
+        The node may have any earlier build under that tag. Current agents pull a pushed tag again, but agents of 0.2.0
+        report it as present.
         """
         if report.state is State.PRESENT and self._pushed(report.image):
             return replace(report, state=State.FAILED, reason=KEEPS_OLD_BUILD)

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from mirror.prefetch.jobs import Wishes
 
 START_S: Final = 10.0
-"""The delay after the agent starts. On plain machines the runtime is only now being configured to use the mirror, and
-until then it would download all images from the registry.
+"""The delay between the agent's start and the first jobs. Outside Kubernetes, the runtime is configured to use the
+mirror just after the agent starts. Before that, the runtime would download all images from the registry.
 """
 LOOK_S: Final = 2.0
 """How often the settings are checked for changes."""
@@ -30,14 +30,14 @@ async def follow_configuration(wishes: Wishes, images: Callable[[], Sequence[str
     added_at = float("-inf")
     clock = asyncio.get_running_loop().time
     while True:
-        now = tuple(images())
+        current = tuple(images())
         for image in known:
-            if image not in now:
+            if image not in current:
                 wishes.withdraw(Wish(image, Source.CONFIGURED))
-        if now != known or (now and clock() >= added_at + AGAIN_S):
-            for image in now:
+        if current != known or (current and clock() >= added_at + AGAIN_S):
+            for image in current:
                 if image not in known or clock() >= added_at + AGAIN_S:
                     wishes.add(Wish(image, Source.CONFIGURED))
             added_at = clock()
-        known = now
+        known = current
         await asyncio.sleep(to_tick(LOOK_S))

@@ -1,10 +1,11 @@
 """Writes an image's layers into containerd one at a time, so that containerd's own pull finds them already there.
 
-containerd's pull would fetch three layers at once. From containerd 2.1 on, these use up the node's three download slots
-(`max_concurrent_downloads`), so pods would have to wait. Layers that the agent writes use no slot.
+containerd's pull would fetch three layers at once. From containerd 2.1 on, those downloads use up the node's three
+download slots (`max_concurrent_downloads`), so pods would have to wait. Layers that the agent writes use no slot.
 
-Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). Writes use the same references as
-containerd's pulls, so either side can resume a download that the other has cancelled.
+Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). containerd identifies an unfinished write by
+a name, its *ref*. The agent uses the same refs as containerd's pulls, so either side can resume a download that the
+other has cancelled.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ if TYPE_CHECKING:
     Read = Callable[[int], AsyncGenerator[bytes]]
 
 HASH: Final = "sha256"
-"""containerd computes this hash of what is written. Objects with another algorithm are left to its own pull."""
+"""The digest algorithm with which containerd hashes what is written. Objects with another algorithm are left to
+containerd's own pull.
+"""
 
 WHOLE: Final = frozenset(
     {"aufs", "blockfile", "btrfs", "devmapper", "erofs", "fuse-overlayfs", "native", "overlayfs", "zfs"}
@@ -45,11 +48,11 @@ WHOLE: Final = frozenset(
 """Snapshotters that unpack whole layers. The others (stargz, nydus, SOCI) fetch a layer lazily, as it is read."""
 
 WRITER_LOOK_S_MIN: Final = 0.0125
-WRITER_LOOK_S: Final = 0.2
-"""How often a job checks whether another writer of an object has finished. The pause doubles from the first value to
-the second. It starts short because the other writer is often the job's own lock on the configuration, which is about to
-be released while a pod waits.
+"""The first pause between two checks whether another writer of an object has finished. It is short because the other
+writer is often the job's own lock on the image's configuration, which is about to be released while a pod waits.
 """
+WRITER_LOOK_S: Final = 0.2
+"""The longest pause between two such checks. The pause doubles until it reaches this value."""
 
 _LAYER_TYPES: Final = (
     "application/vnd.oci.image.layer.",
@@ -59,14 +62,19 @@ _LAYER_TYPES: Final = (
 
 
 class StoredImage(NamedTuple):
-    """An image in the content store: its manifests from the root down, and what the last one lists."""
+    """An image in containerd's content store.
+
+    - `manifests` has the index, if there is one, and then the manifest for this platform.
+    - `listed` has the configuration and the layers that this platform's manifest lists.
+    - `config` is the content of the configuration.
+    """
 
     manifests: list[Manifest]
     listed: list[Described]
     config: bytes
 
     def layers(self) -> list[Layer]:
-        """The layers, ready for unpacking. Raises ValueError for an artifact that is no container image."""
+        """Return the layers, ready for unpacking. Raises ValueError for an artifact that is not a container image."""
         blobs, diffs = list(filter(_is_layer, self.listed)), _diff_ids(self.config or b"{}")
         if not blobs or len(blobs) != len(diffs):
             raise ValueError("it is not a container image")
@@ -85,10 +93,12 @@ async def put_layers(
     control: JobControl | None = None,
     unpacking: LayerUnpacking | None = None,
 ) -> StoredImage | None:
-    """Fetch the parts of an image that containerd lacks.
+    """Fetch the parts of an image that containerd lacks, and keep them under the containerd lease `lease`.
 
-    Without `unpacking`, objects that another pull is writing are skipped. `snapshotters` are those that will unpack the
-    image, by default all installed ones. If one of them loads layers lazily, nothing is fetched and the result is None.
+    - `snapshotters` are those that will unpack the image, by default all installed ones. If there is none, or one of
+      them loads layers lazily, nothing is fetched and the result is None.
+    - `control` lets the worker pause the downloads.
+    - `unpacking` unpacks each layer as it arrives. Without it, objects that another pull is writing are skipped.
 
     Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
     invalid manifest.
@@ -133,7 +143,7 @@ async def put_layers(
 class _Writer:
     """Writes the objects of one repository into containerd.
 
-    With `awaits_others`, a download returns only when its blob is committed, even if another pull is writing it.
+    If `awaits_others` is true, a download returns only when its blob is committed, even if another pull is writing it.
     """
 
     def __init__(
@@ -172,7 +182,7 @@ class _Writer:
             await self._put_blob(role, blob.digest, blob.size, read)
 
     async def put(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
-        """Write an object, unless it is there or a pull is writing it."""
+        """Write an object, unless containerd has it or another pull is writing it."""
         if size and digest.algorithm == HASH:
             labels = {f"{SOURCE_LABEL}{self._agent.repository.registry}": self._agent.repository.name}
             new = NewContent(f"{role}-{digest}", digest, size, labels)
@@ -197,7 +207,7 @@ def _is_layer(entry: Described) -> bool:
 
 
 def chain_ids(config: bytes) -> list[str]:
-    """Return containerd's name for each unpacked layer, which also covers the layers below it.
+    """Return the chain ID of each layer: containerd's name for the result of unpacking it and all layers below it.
 
     The list is empty if `config` is not an image configuration.
 
@@ -222,6 +232,9 @@ async def _from(data: bytes, start: int) -> AsyncGenerator[bytes]:
 
 
 async def _never(_start: int) -> AsyncGenerator[bytes]:
-    """Block until cancelled, without yielding any bytes. This keeps a write open, and so holds its lock."""
+    """Block until cancelled, without yielding any bytes.
+
+    A write that reads from this stays open and so keeps its lock.
+    """
     await asyncio.Event().wait()
     yield b""

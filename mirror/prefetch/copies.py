@@ -2,9 +2,10 @@
 
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
 has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
-nodes fetch the image. They may have full disks, so N more join in after each `TURN_S` without progress.
+nodes fetch the image. Those nodes may fail, for example with full disks, so the next N nodes also fetch it after each
+`TURN_S` without a new copy.
 
-Nothing is ever deleted. During a partition both sides make copies, which is harmless.
+No copy is ever deleted here. During a partition both sides make copies, which is harmless.
 
 This module does no I/O: time is an argument, and the index is in memory.
 """
@@ -28,13 +29,19 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.images_in_use import ClusterUses
 
 MANY: Final = 64
-"""If each object of an image has this many holders, they are not compared to find the complete copies."""
+"""The number of holders at which the count of copies is approximated. If every object of an image has this many
+holders, their holder lists are not intersected to find the complete copies.
+"""
 PATIENCE_S: Final = 120.0
-"""How long a shortage must last before a node acts on it. A node that only restarts is back by then."""
+"""How long a shortage of copies must last before a node acts on it. A holder that only restarts is back by then."""
 TURN_S: Final = 900.0
-"""How long the chosen nodes have before more nodes join in. A smaller value risks surplus copies."""
+"""The length of a round: how long the chosen nodes have before further nodes fetch the image. A smaller value risks
+surplus copies.
+"""
 TURNS_MAX: Final = 8
-"""No more nodes join in after this many rounds: an image that all of them failed to fetch is private or gone."""
+"""The maximum number of rounds. An image that the nodes of all these rounds failed to fetch is most likely private or
+deleted, so no further nodes try.
+"""
 AGAIN_S: Final = 12 * 3600.0
 """How long this node does not fetch an image again after its kubelet deleted it. Other nodes make the copy instead."""
 
@@ -54,10 +61,11 @@ class Copies:
     def look(
         self, images: Mapping[Digest, Collection[Digest]], copies: int, now: float
     ) -> Generator[Digest | None, None, None]:
-        """Yield the images to fetch now. `images` maps each image in use to the objects of a complete copy.
+        """Yield the images to fetch now.
 
-        Yields None for every other image, so that the caller can let other tasks run: checking an image that has many
-        holders can take a millisecond.
+        `images` maps each image in use to the objects of a complete copy, and `copies` is the wanted number of copies.
+        The generator yields None for each image that need not be fetched, so that the caller can let other tasks run:
+        checking an image that has many holders can take a millisecond.
         """
         self._record_deletions(images, now)
         self._shortages.keep({content_key(image) for image in images})
@@ -79,8 +87,9 @@ class Copies:
         return self._shortages.is_turn(self._node.me.name, spread, now)
 
     def keeps_layers(self, pulled: Mapping[Digest, Collection[Digest]]) -> bool:
-        """Whether the runtime kept the layers of at least half of the `pulled` images. If not, it cannot store
-        copies.
+        """Whether the runtime kept the layers of at least half of the `pulled` images.
+
+        A runtime that deletes layers after unpacking them cannot serve them, so its node cannot store copies.
         """
         whole = [self._has(objects) for objects in pulled.values()]
         return 2 * sum(whole) >= len(whole)
@@ -101,6 +110,7 @@ class Copies:
         return all(self._node.holds(content_key(each)) for each in objects)
 
     def _is_short(self, holders: Mapping[str, Place], copies: int) -> bool:
+        """Whether there are too few copies, or several are wanted and all are in one zone."""
         return len(holders) < copies or (copies > 1 and len({each.zone for each in holders.values()}) == 1)
 
     def _holders(self, objects: Collection[Digest], many: int) -> dict[str, Place]:
@@ -126,7 +136,13 @@ class Copies:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """The distribution of one image: `wanted` copies, `holders` that have a complete one, `others` that could."""
+    """Where the copies of one image are.
+
+    - `image` is the image's key in the index.
+    - `wanted` is the number of copies that the cluster should have.
+    - `holders` are the members that have a complete copy.
+    - `others` are the members that could make one.
+    """
 
     image: bytes
     wanted: int
@@ -134,7 +150,10 @@ class Spread:
     others: Collection[Place]
 
     def lacking(self) -> int:
-        """Return the number of missing copies. It is one if there are enough, but they could span a second zone."""
+        """Return the number of missing copies.
+
+        If there are enough copies but all are in one zone, and a node in another zone could make one, the result is 1.
+        """
         if len(self.holders) < self.wanted:
             return self.wanted - len(self.holders)
         zones = {each.zone for each in self.holders}

@@ -4,7 +4,7 @@ The file is read again for each image. Credential helpers are not run.
 
 Keys of `auths` are registries, as Docker and Kubernetes write them: `https://index.docker.io/v1/`, `registry:5000`,
 `registry/team`, `*.azurecr.io`. As in the kubelet, `*` matches within one label of the host, and ports must be equal.
-The longest path takes precedence, then an exact host.
+If several keys match, the one with the longest path takes precedence, and then one without `*`.
 
 Source: Kubernetes, pkg/credentialprovider/keyring.go (`URLsMatch`).
 """
@@ -44,7 +44,11 @@ class Login:
 
 
 def find_login(file: Path | None, repository: Repository, setting: str = "prefetch_auth_file") -> Login | None:
-    """The credentials for a repository, or None. Logs why a file or a matching entry cannot be used. Blocks."""
+    """Return the credentials for a repository, or None. This blocks while it reads the file.
+
+    If the file or a matching entry cannot be used, a warning is logged. `setting` is the name of the setting that names
+    the file, for that warning.
+    """
     document = None if file is None else _read(file, setting)
     if document is None:
         return None

@@ -1,12 +1,14 @@
 """Detects a rollout from the image changes on this node. The agent knows nothing about Kubernetes workloads.
 
-| signal | when | update |
-|---|---|---|
-| the runtime pulls an image that no node uses, and an older version is in use | the first pull begins | unconfirmed |
-| an image has come into use here, and another version of it has gone out of use | each node's pod runs | confirmed |
+The result is an *update*, which says that a new image replaces an old one. There are two kinds:
+
+- *Unconfirmed*: the runtime pulls an image that no node uses, and an older version is in use. This is detected as soon
+  as the rollout's first pull begins.
+- *Confirmed*: an image has come into use here, and another version of it has gone out of use. This is detected on each
+  node once its new pod runs.
 
 Two images are *versions* of each other if they have the same repository and the same kind of tag (`kind_of`). Versions
-that run side by side cause neither signal: each is already in use, and none replaces another.
+that run side by side cause no update: each is already in use, and none replaces another.
 
 This module does no I/O: the time and the state of the cluster are arguments.
 """
@@ -69,7 +71,9 @@ class Detector:
 
 
 def kind_of(image: str) -> str:
-    """Return an image's name with its version replaced: `app:1.27-alpine` becomes `app:#-alpine`."""
+    """Return an image's name with its version numbers and commit hashes masked: `app:1.27-alpine` becomes
+    `app:#-alpine`.
+    """
     repository, reference = parse_image_name(image)
     if isinstance(reference, Digest):
         return f"{repository}@"
@@ -81,13 +85,20 @@ def _are_versions(one: Use, other: Use) -> bool:
 
 
 def _may_be_older(old: Use, new: Use) -> bool:
-    """Whether `old` can be an earlier version than `new`. Commit hashes and digests have no order, so they can."""
+    """Whether `old` can be an earlier version than `new`.
+
+    Commit hashes and digests have no order, so the result for them is always True.
+    """
     before, after = _version(old), _version(new)
     return not before or not after or before[: len(after)] <= after
 
 
 def _closeness(old: Use, new: Use) -> tuple[bool, int]:
-    """Rank `old` as the predecessor of `new`. The same tag ranks highest, and for 16.2, 16.1 ranks above 15.4."""
+    """Return a sort key for how likely `old` is the predecessor of `new`.
+
+    The same tag ranks highest, and then the longest common version prefix: as a predecessor of 16.2, 16.1 ranks above
+    15.4.
+    """
     same = takewhile(lambda pair: pair[0] == pair[1], zip(_version(old), _version(new), strict=False))
     return old.image == new.image, len(list(same))
 

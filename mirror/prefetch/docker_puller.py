@@ -34,7 +34,9 @@ class DockerPuller:
     """A `Puller` that uses the engine at `socket`. `runtime_pulls` is called before Docker is told to pull."""
 
     disk_factor = 3.0
-    """The compressed layer is kept as well as the unpacked one: in containerd, or in the agent's own store."""
+    """The disk space needed per compressed byte. Besides the unpacked layer, the compressed one is kept too, either in
+    containerd or in the agent's own store.
+    """
 
     def __init__(self, socket: Path, runtime_pulls: Callable[[], None]) -> None:
         self._socket = socket
@@ -68,7 +70,8 @@ class DockerPuller:
 def reason(text: str, *, has_login: bool) -> str:
     """Turn Docker's error text into a message for the user.
 
-    Docker's advice to run `docker login` is replaced, because only the user's `docker` command gets those credentials.
+    Docker's advice to run `docker login` is replaced. That login applies only to the user's own `docker` command, and
+    not to the pulls that the agent requests.
     """
     if not _REFUSED.search(text):
         return f"Docker says: {without_credentials(text)[:REASON_CHARACTERS_MAX]}"
@@ -106,5 +109,8 @@ def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
 
 
 def _is_stopped(socket: Path) -> bool:
-    """Whether the machine's Docker is stopped. The agent must not connect then, because systemd would start it."""
+    """Whether the machine's Docker is stopped.
+
+    The agent must not connect to the socket then, because systemd would start Docker on that connection.
+    """
     return socket == SOCKET and dockerd_arguments() is None

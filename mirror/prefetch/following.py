@@ -40,12 +40,19 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.5
 """How often the updates that other nodes announce are read."""
 SWITCHED_OFF_S: Final = 2.0
+"""The polling interval while `prefetch_rollouts` is empty."""
 HOLDER_S_MAX: Final = 60.0
-"""How long a request waits for an object that no node has or is downloading."""
+"""The maximum time that a request waits for an object that no node can serve yet. The time starts again whenever a
+leader is found to be downloading a blob that is too large to share.
+"""
 HOLDER_LOOK_S: Final = 0.05
+"""How often `await_holder` checks its other conditions while it waits for a holder."""
 ASK_S_MIN: Final = 0.1
+"""The first pause between two queries for a blob's leader."""
 ASK_S_MAX: Final = 10.0
-"""The pause between two queries for a blob's leader doubles up to this, because all followers query the same node."""
+"""The longest pause between two such queries. The pause doubles until it reaches this value, because all nodes that
+follow the rollout query the same coordinator.
+"""
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -53,9 +60,10 @@ log = logging.getLogger("mirror.prefetch")
 class Following:
     """Announces the updates that this node detects, and adds a prefetch job for each update that it follows.
 
-    `repositories` returns the patterns of `prefetch_rollouts`. `check_rules` raises `NotFoundError` for an image that
-    must not be fetched. `count` is called with the outcome of each prediction: `hit`, `late` or `miss`. With `vetting`,
-    only the updates that pass its checks are announced.
+    - `repositories` returns the patterns of `prefetch_rollouts`.
+    - `check_rules` raises `NotFoundError` for an image that must not be fetched.
+    - `count` is called with the outcome of a prediction: `hit`, `late` or `miss`.
+    - `vetting` checks each update before it is announced. Without it, all detected updates are announced.
     """
 
     def __init__(
@@ -77,7 +85,7 @@ class Following:
         self._check_rules = check_rules
         self._count = count
         self._clock = clock
-        self._vetting = vetting
+        self._checker = vetting
         self._updates = ClusterUpdates(node)
         self._detector = Detector()
         self._predictions = Guesses()
@@ -86,8 +94,8 @@ class Following:
     async def run(self) -> NoReturn:
         """Follow rollouts until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            if self._vetting:
-                tasks.create_task(self._vetting.run(self._announce))
+            if self._checker:
+                tasks.create_task(self._checker.run(self._announce))
             while True:
                 self.look()
                 await asyncio.sleep(to_tick(LOOK_S if self._repositories() else SWITCHED_OFF_S))
@@ -102,8 +110,8 @@ class Following:
         for update in self._updates.heard():
             if self._covers(update.new):
                 self._apply(self._predictions.heard(update, now))
-                if self._vetting:
-                    self._vetting.accept(update.new)
+                if self._checker:
+                    self._checker.accept(update.new)
 
     def used(self, uses: frozenset[Use]) -> None:
         """Record the images that are in use here now, and announce the updates that this confirms."""
@@ -115,7 +123,10 @@ class Following:
     def pulls(
         self, repository: Repository, reference: Reference, digest: Digest, authorization: str | None = None
     ) -> None:
-        """Record that the runtime has started to pull an image for a pod, with this Authorization header."""
+        """Record that the runtime has started to pull an image for a pod.
+
+        `authorization` is the header of its request.
+        """
         new = Use(f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}", digest)
         if not self._covers(new):
             return
@@ -126,16 +137,20 @@ class Following:
             self._propose(update, authorization)
 
     def is_needed(self, image: str) -> bool | None:
-        """Whether a staged image is still expected (True) or was a miss (False). None if neither."""
+        """Return True if a pod is still expected to need a staged image, and False if the prediction was a miss.
+
+        Returns None if the prediction was a hit, or if there is none.
+        """
         prediction = self._predictions.latest(image)
         return None if prediction is None or prediction.outcome is Outcome.HIT else prediction.outcome is Outcome.OPEN
 
     async def await_holder(self, request: Request, leaders: Leaders | None = None) -> None:
         """Wait until some node can serve an object, if the first node of a rollout may still be downloading it.
 
-        This node has no credentials. If it requested the object too early, it could be chosen to fetch it from the
-        registry for all nodes, and the first pod would wait until the registry refuses. With `leaders`, the wait also
-        ends when another node can serve the blob while downloading it.
+        This node has no credentials for the image. If it requested the object too early, it could become the leader
+        that fetches the object from the registry for all nodes. The rollout's first pod would then wait until the
+        registry has refused this node. If `leaders` is given, the wait also ends when another node can serve the blob
+        while it is still downloading it.
         """
         key, repository = content_key(request.digest), request.repository
         ask_at, pause_s, until = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
@@ -167,8 +182,8 @@ class Following:
         return any(fnmatchcase(str(repository), each) for each in patterns)
 
     def _propose(self, update: Update, authorization: str | None = None) -> None:
-        if self._vetting:
-            self._vetting.submit(update, authorization)
+        if self._checker:
+            self._checker.submit(update, authorization)
         else:
             self._announce(update)
 
@@ -178,14 +193,14 @@ class Following:
 
     def _apply(self, predictions: Iterable[Guess]) -> None:
         for prediction in predictions:
-            wish = Wish(prediction.image, Source.ROLLOUT)
+            job = Wish(prediction.image, Source.ROLLOUT)
             if prediction.outcome is Outcome.OPEN:
                 log.info("a rollout of %s has begun: fetching %s", prediction.repository, prediction.digest)
-                self._states[prediction.image] = State.WAITING if self._wishes.add(wish) else State.FAILED
+                self._states[prediction.image] = State.WAITING if self._wishes.add(job) else State.FAILED
                 continue
             self._record_state(prediction.image)
             state = self._states.pop(prediction.image)
-            self._wishes.withdraw(wish)
+            self._wishes.withdraw(job)
             if state is State.DONE:
                 self._count(prediction.outcome.value)
             elif state is not State.PRESENT and prediction.outcome is Outcome.HIT:

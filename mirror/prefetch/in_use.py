@@ -1,10 +1,10 @@
 """Watches which images this node's containers use, through containerd's CRI plugin.
 
-Both running and exited containers are included, because the kubelet deletes the image of neither. A container refers to
-its image by ID. containerd's image record maps that ID to the root digest, which is the same on all architectures.
+Both running and exited containers are included, because the kubelet keeps the images of both. A container refers to its
+image by ID. containerd's image record maps that ID to the root digest, which is the same on all architectures.
 
 The module also reports whether a new container had to wait for its image. The kubelet creates the pod first and then
-pulls what is missing, so the container waited if its image is newer than its pod.
+pulls what is missing, so the container waited if its image record is newer than its pod.
 """
 
 from __future__ import annotations
@@ -36,11 +36,13 @@ NAMESPACE: Final = "k8s.io"
 LOOK_S_MIN: Final = 10.0
 """The minimum time between two listings of the containers, however often they change."""
 LOOK_S_MAX: Final = 300.0
-"""The maximum time between two listings, which corrects for missed events."""
+"""The maximum time to wait for an event before the containers are listed anyway, in case an event was missed."""
 SETTLE_S: Final = 0.5
-"""The delay after an event, because a new container appears in the list a moment after its event."""
+"""The delay between an event and the listing. A new container appears in the list only a moment after its event."""
 RETRY_S_MIN: Final = 2.0
+"""The first pause before reconnecting to containerd. It doubles with each failure."""
 RETRY_S_MAX: Final = 300.0
+"""The longest pause before reconnecting to containerd."""
 
 
 class ImagesInUse:
@@ -66,7 +68,10 @@ class ImagesInUse:
         self._pause_s = RETRY_S_MIN
 
     async def run(self) -> NoReturn:
-        """Watch until cancelled. If containerd is down, retry silently: the store already reports that."""
+        """Watch until cancelled.
+
+        If containerd is down, retry without logging, because the store already logs the outage.
+        """
         while True:
             with suppress(UnavailableError, ImportError, OSError):  # an import fails if no file descriptor is left
                 async with connect(self._socket) as containerd:
@@ -108,7 +113,7 @@ class ImagesInUse:
         self._used(uses(containers, images))
 
     async def _list_records(self, containerd: Containerd, records: Unpacker) -> None:
-        """Read containerd's container records, which have only the image's name.
+        """Read containerd's container records, which have only the image's name and no digest.
 
         A container keeps the digest that the name had when the container was first seen, because the tag may move
         later.
@@ -150,7 +155,10 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
 
 
 def found_here(containers: Iterable[Container], pods: Mapping[str, int], images: Iterable[Image]) -> list[bool]:
-    """For each container that is not a restart, return whether its image was on the node before its pod."""
+    """For each container that is not a restart, return whether its image was on the node before its pod.
+
+    `pods` maps each pod's ID to its creation time in nanoseconds. Containers with an unknown image or pod are left out.
+    """
     image_times = {each.name: each.created_at.ToNanoseconds() for each in images}
     return [
         image_times[each.image_id] < pods[each.pod]

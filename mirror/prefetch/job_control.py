@@ -1,7 +1,8 @@
 """Lets a prefetch job yield to pods without losing work.
 
-A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. The worker
-therefore cancels a job only while it is `idle`. Until then it pauses the job's downloads, and no further layer starts.
+A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. When a pod pulls,
+the worker therefore cancels a job only while the job is `idle`, which means that it is not unpacking. Until then the
+worker pauses the job's downloads, and the job starts to unpack no further layer.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Resumable(Protocol):
-    """A puller whose downloads resume after an interruption. `control` belongs to its current job."""
+    """A puller whose downloads resume after an interruption. The worker sets `control` for each job."""
 
     control: JobControl
 
@@ -66,7 +67,10 @@ class JobControl:
                 return task.result()
 
     async def begin_unpacking(self, downloaded: Awaitable[None] | None = None) -> None:
-        """Wait until a layer may be unpacked. The job is idle meanwhile, and then busy until the next call."""
+        """Wait until a layer has been `downloaded` and the job is not paused.
+
+        The job is idle during this wait. Afterwards it counts as busy unpacking, until the next call.
+        """
         self.idle.set()
         if downloaded is not None:
             await downloaded

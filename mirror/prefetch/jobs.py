@@ -1,8 +1,8 @@
 """The queue of prefetch jobs: the images that this node should fetch, and the state of each.
 
 A job is requested by a command, by the settings, or by activity in the cluster (`Source`). Several requests for one
-image share one entry. A failed job is retried after `RETRIES_S`, unless only a command requested it: then the user sees
-the failure instead.
+image share one job. A failed job is retried after `RETRIES_S`. A job that only a command requested is not retried,
+because the user sees the failure.
 
 This module does no I/O: the clock is passed in, and a callback wakes the worker.
 """
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 WISHES_MAX: Final = 64
 """The maximum number of unfinished jobs, not counting configured images."""
 CONFIGURED_MAX: Final = IMAGES_MAX
+"""The maximum number of jobs for the images that the settings list."""
 ENDED_MAX: Final = 64
 """The maximum number of finished jobs that are remembered, not counting configured images."""
 RETRIES_S: Final = (600.0, 3600.0, 6 * 3600.0)
@@ -41,7 +42,7 @@ class Source(Enum):
 
 _ORDER: Final = tuple(Source)
 WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
-"""The sources whose jobs may use credentials. Other jobs pull only public images, and stage the rest."""
+"""The sources whose jobs may use credentials. Other jobs pull an image only if it is public, and otherwise stage it."""
 
 
 class State(Enum):
@@ -59,7 +60,8 @@ class State(Enum):
 class Wish:
     """A request to prefetch an image. `image` is normalized by `mirror.core.oci.image_name`.
 
-    `digest` is the image that other nodes run under this tag. It is staged if the image cannot be pulled.
+    `digest` is the digest that other nodes run under this tag, if known. If the tag cannot be pulled without
+    credentials, the image with that digest is staged instead.
     """
 
     image: str
@@ -81,7 +83,7 @@ class Status:
     """Why the job failed, or why it is waiting."""
     bytes_done: int = 0
     bytes_total: int = 0
-    """0 until the size is known."""
+    """The size of the image, or 0 until the size is known."""
     seconds: float = 0.0
     """How long the pull took, once it is done."""
     failures: int = 0
@@ -113,8 +115,8 @@ class Wishes:
     def add(self, wish: Wish) -> bool:
         """Add a request. Returns False if the queue is full.
 
-        A request for an image that is waiting or being pulled joins that job. If the job has ended, it starts again. A
-        failed job restarts at once only for a command; other sources wait for its retry time.
+        A request for an image that is waiting or being pulled joins that job. A job that has succeeded starts again. A
+        failed job starts again at once only for a command; for other sources it waits for its retry time.
         """
         old = self._all.get(wish.image)
         if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish.source):
@@ -167,7 +169,11 @@ class Wishes:
         return all(each.ended for each in self._all.values() if source in each.sources)
 
     def next(self) -> Status | None:
-        """Return the job to run now: by the priority of its source, then the oldest. Slow jobs come last."""
+        """Return the job to run now, or None.
+
+        Jobs that were moved back for being slow come last. Among the others, the source's priority decides, and then
+        the age.
+        """
         now = self._clock()
         due = [each for each in self._all.values() if _is_due(each, now)]
         return min(due, key=_rank, default=None)
@@ -180,7 +186,10 @@ class Wishes:
     # The worker reports a job's progress through the following methods.
 
     def waits(self, image: str, reason: str, again_s: float | None = None) -> None:
-        """Record that a job was interrupted or cannot start yet. With `again_s`, it is skipped for that long."""
+        """Record that a job was interrupted or cannot start yet.
+
+        If `again_s` is given, the job is skipped for that long.
+        """
         if (old := self._all.get(image)) and not old.sources:
             del self._all[image]
         self._change(image, State.WAITING, reason=reason, again_at=again_s and self._clock() + again_s)
@@ -206,7 +215,11 @@ class Wishes:
         self._change(image, state, seconds=seconds or 0.0, failures=0)
 
     def fails(self, image: str, reason: str, again_s: float | None = None) -> None:
-        """Record a failure. Unless only a command wants the image, retry after `again_s` or the usual pause."""
+        """Record a failure.
+
+        The job is retried after `again_s`, by default after the pause in `RETRIES_S`. A job that only a command
+        requested is not retried.
+        """
         if (old := self._all.get(image)) is None:
             return
         failures = old.failures + 1

@@ -1,9 +1,12 @@
 """Unpacks the layers of an image in order, each as soon as it has arrived, as containerd's own pull does.
 
-A pod that wants the image waits for the layer that is being unpacked. The agent holds the pod's first request, but only
-for `mirror.prefetch.pods.HOLD_S_MAX`, because containerd gives up on a response after 30 s. For layers that take
-longer, the job also opens the image's configuration for writing, which locks it. containerd's pull waits for that lock
-without a time limit, as it would for another pull. containerd releases the lock when the job ends or the agent dies.
+A pod that wants the same image should wait for the layer that is being unpacked, rather than unpack it again. The agent
+therefore delays its response to the pod's first request. It does so for at most `mirror.prefetch.pods.HOLD_S_MAX`,
+because containerd gives up on a response after 30 s.
+
+For layers that take longer, the job also opens the image's configuration for writing, which locks the configuration.
+containerd's pull waits for that lock without a time limit, as it would for another pull. containerd releases the lock
+when the job ends or the agent dies.
 """
 
 from __future__ import annotations
@@ -22,9 +25,13 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.unpacking import Layer, Unpacker
 
 STALL_S: Final = 20.0
-"""A pod stops waiting if the layer's snapshot has not grown for this long, unless it may still be flushing."""
+"""How often a layer's snapshot is checked for growth while a pod waits. If the snapshot has not grown, the job stops
+and the pod's pull continues, unless the snapshot may still be flushing to disk.
+"""
 FLUSH_BYTES_PER_S_MIN: Final = 25_000_000
-"""A slow disk's speed. A snapshot does not grow while it is flushed, which can take minutes for many gigabytes."""
+"""The assumed write rate of a slow disk, from which the time for flushing a snapshot is estimated. A snapshot does not
+grow while it is flushed, which can take minutes for many gigabytes.
+"""
 
 
 class LayerUnpacking:
@@ -44,8 +51,8 @@ class LayerUnpacking:
     ) -> None:
         """Unpack all layers. A layer without an entry in `downloads` is already in containerd.
 
-        `lock_config` must hold the lock until it is cancelled. Errors of the downloads and of `Unpacker.unpack_layer`
-        propagate.
+        `lock_config` must lock the image's configuration, and hold the lock until it is cancelled. Errors of the
+        downloads and of `Unpacker.unpack_layer` propagate.
         """
         parent = ""
         for layer in layers:

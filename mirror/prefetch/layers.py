@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository
 
 IMAGES_MAX: Final = 1024
+"""The maximum number of images whose objects are cached."""
 ANSWER_S_MAX: Final = 20.0
+"""The time limit for reading the manifests of one image."""
 AGAIN_S: Final = 600.0
 """How long to wait before looking up an image again after the lookup failed."""
 

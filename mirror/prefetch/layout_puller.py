@@ -1,6 +1,7 @@
-"""Fetches images into the agent's own layout store. It is used without containerd or Docker, for example with podman.
+"""Fetches images into the agent's own layout store. Used on nodes without containerd or Docker, such as podman hosts.
 
-It pulls through the agent's client listener, as a runtime would, and the store keeps what passes through.
+The puller requests the image through the agent's client listener, as a runtime would. The store keeps every object that
+the agent serves this way.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 class LayoutPuller:
     """A `Puller` that uses the agent's own client to fill `store`, whose files are in `layout_dir`.
 
-    `meaning` returns the last known digest of a name.
+    `meaning` returns the digest that a name last resolved to, or None.
     """
 
     disk_factor = 1.0
@@ -42,7 +43,7 @@ class LayoutPuller:
         self._client = client
         self._store = store
         self._layout_dir = layout_dir
-        self._meaning = meaning
+        self._last_digest = meaning
 
     async def directory(self) -> Path:
         """Return the store's directory."""
@@ -51,7 +52,7 @@ class LayoutPuller:
     async def has(self, image: str) -> bool:
         """Whether the store has every object of the image."""
         repository, reference = parse_image_name(image)
-        root = self._meaning(repository, reference)
+        root = self._last_digest(repository, reference)
         objects = await image_objects(self._store, root) if root else None
         try:
             for digest in objects or ():
@@ -75,5 +76,8 @@ class LayoutPuller:
         """Do nothing: the store evicts the objects of an unfinished pull like any others, least recently used first."""
 
     async def expire(self, *, disk_full: bool) -> bool:
-        """Do nothing: the store evicts by itself. It creates no image in a runtime, so it also serves as `Stager`."""
+        """Do nothing, because the store evicts objects by itself.
+
+        This method lets the puller serve as a `Stager` too, which is safe because it creates no image in a runtime.
+        """
         return False

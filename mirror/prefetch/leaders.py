@@ -1,8 +1,8 @@
 """Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
 A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator which
-node leads, and then asks that leader whether bytes are arriving. If they are, this node can safely claim the lease,
-because it will be told to follow.
+node leads, and then asks that leader whether bytes are arriving. If they are, this node can safely request the lease,
+because the coordinator will make it a follower of that leader.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Part
 
 BLOBS_PER_SPOOL: Final = 4
-"""A spooled blob is only read during its download if this many of its size fit: runtimes pull three at a time."""
+"""How many blobs of the same size must fit into the leader's spool for this node to read a spooled blob during its
+download. Runtimes pull three blobs at a time, so a larger blob may not be kept whole.
+"""
 
 
 class Download(Enum):
@@ -31,13 +33,18 @@ class Download(Enum):
     SHARED = auto()
     """Bytes are arriving, and other nodes can read them."""
     TOO_LARGE = auto()
-    """The leader may drop the start of the blob (`mirror.p2p.transfers.spool_window`). A late reader would then need
-    the registry, and a slow reader would delay the leader's pod.
+    """The blob is so large that the leader may drop its start (`mirror.p2p.transfers.spool_window`). A late reader
+    would then need the registry, and a slow reader would delay the leader's pod.
     """
 
 
 class Leaders:
-    """Queries members for their `Part` in a download. All nodes are assumed to have the same `spool_bytes_max`."""
+    """Queries members for their state in a blob's download, which is a `Part`.
+
+    - `own_part(registry, digest)` returns this node's state.
+    - `part_of(member, registry, digest)` requests another member's state, and returns None without a response.
+    - `spool_bytes_max` is this node's setting. All nodes are assumed to have the same value.
+    """
 
     def __init__(
         self,

@@ -1,11 +1,12 @@
 """The JSON messages that members exchange about prefetching. They travel in gossip's encrypted `Question`.
 
 A request lists images. With `"wish": true` it adds jobs for them, and otherwise it only queries their state. An empty
-list queries all jobs of the node. The response has one report per image. Neither contains credentials, and only holders
-of the cluster secret can send a request.
+list queries all jobs of the node. The response has one report per image. Neither message contains credentials, and only
+a node with the cluster secret can send a request.
 
-A request to prefetch a pushed tag includes the digest that the tag has on the sender. While a pull might still yield
-another build, the node leaves the tag out of its response, and the sender repeats the request.
+A request to prefetch a pushed tag includes the digest that the tag has on the sender. The receiver may not know that
+push yet, or may still be pulling an earlier build. In both cases it adds no job and leaves the tag out of its response,
+and the sender repeats the request.
 """
 
 from __future__ import annotations
@@ -32,9 +33,12 @@ if TYPE_CHECKING:
 WORD: Final = b"prefetch "
 """The prefix that identifies a prefetch request."""
 REPORTS_MAX: Final = WISHES_MAX
-"""The maximum number of images in a response. With the limits on names and reasons, it fits into a gossip message."""
+"""The maximum number of images in a response. Together with the length limits on names and reasons, it ensures that a
+response fits into a gossip message.
+"""
 REASON_CHARACTERS_MAX: Final = 300
 NUMBER_MAX: Final = 2**53 - 1
+"""The largest number that a report may contain. JSON parsers represent integers exactly up to this value."""
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -70,7 +74,7 @@ def nothing_pushed(_image: str) -> None:
 
 
 def write_question(images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed) -> bytes:
-    """Encode a request for at most `WISHES_MAX` images. With `wish`, the receiver adds jobs for them."""
+    """Encode a request about at most `WISHES_MAX` images. If `wish` is true, the receiver adds jobs for them."""
     assert len(images) <= WISHES_MAX
     digests = [pushed(image) for image in images] if wish else []
     return WORD + orjson.dumps({"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {}))
@@ -111,14 +115,18 @@ def answer_members(
     """
 
     def is_ready(image: str, digest: object) -> bool:
-        """Whether a new job would get this build. It would join a running pull, which may have an older digest."""
+        """Whether a job that is added now would fetch the build `digest`.
+
+        That is not certain while the image is being pulled, because the job would join that pull, which may be for an
+        older build.
+        """
         status = wishes.get(image)
         return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))
 
-    def answer(member: str, question: bytes) -> bytes:
-        if not question.startswith(WORD):
-            return others(member, question)
-        document = orjson.loads(question.removeprefix(WORD))
+    def answer(member: str, request: bytes) -> bytes:
+        if not request.startswith(WORD):
+            return others(member, request)
+        document = orjson.loads(request.removeprefix(WORD))
         if not isinstance(document, dict) or not isinstance(document.get("images"), list):
             raise ValueError("a question is about a list of images")
         try:

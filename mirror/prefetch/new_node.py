@@ -1,8 +1,9 @@
 """Chooses the images that a new node fetches before it accepts pods: those that most similar nodes use.
 
-Similar nodes have the same platform and are in the same zone. The first node of a zone uses the other zones instead.
-Members that do not advertise their images, such as agents of earlier releases, are ignored. Members that joined
-recently are ignored if there are others: an autoscaler adds many nodes at once, and they have no pods yet.
+Similar nodes have the same platform and are in the same zone. The first node of a zone compares itself with the nodes
+of the other zones instead. Members that do not advertise their images, such as agents of earlier releases, are ignored.
+Members that joined recently are ignored if there are others: an autoscaler adds many nodes at once, and they have no
+pods yet.
 
 This module does no I/O: the time and the state of the cluster are arguments.
 """
@@ -22,11 +23,15 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.keys import Use
 
 ALONE_S: Final = 15.0
-"""A node that finds no member within this time assumes that it is the first, and has nothing to fetch."""
+"""How long a node waits for a first member. If it finds none, it assumes that it is the cluster's first node and
+fetches nothing.
+"""
 TELLING_S: Final = 20.0
-"""How long to wait for members to advertise their images. They start within ten seconds after a node needs them."""
+"""The maximum time to wait for members to advertise their images. Members start to advertise within ten seconds after a
+node has announced that it needs their images.
+"""
 NEW_S: Final = 300.0
-"""How long a node is considered new after it became ready. It gets its pods during that time."""
+"""How long a node is considered new after it became ready. It is expected to get its pods during that time."""
 
 
 class Hearing:
@@ -39,7 +44,8 @@ class Hearing:
     def is_over(self, now: float, members: Collection[Member], told: Collection[Member], *, behind: bool) -> bool:
         """Whether the wait is over.
 
-        `told` are the members that advertise their images. `behind` means that some of their keys have not arrived yet.
+        `told` lists the members that advertise their images. `behind` is true while some members' keys have not arrived
+        yet.
         """
         if not members:
             return now - self._started >= ALONE_S
@@ -51,7 +57,10 @@ class Hearing:
 
 
 def alike(me: Member, told: Iterable[Member], new: Iterable[Member]) -> list[Member]:
-    """Return the members whose images best predict what `me` will need."""
+    """Return the members whose images best predict what `me` will need.
+
+    `told` lists the members that advertise their images, and `new` those that joined recently.
+    """
     found = [each for each in told if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
     recent = {each.name for each in new}
     found = [each for each in found if each.name not in recent] or found
@@ -61,7 +70,8 @@ def alike(me: Member, told: Iterable[Member], new: Iterable[Member]) -> list[Mem
 def most_used(used: Mapping[Use, Iterable[Member]], among: Collection[Member], percent: int) -> list[str]:
     """Return the images that at least `percent` of the members in `among` use, the most used first.
 
-    A tag is one image, even if the members run different digests of it: a new node gets its current digest.
+    A tag counts as one image even if the members run different digests of it, because a new node pulls the tag's
+    current digest anyway.
     """
     names = {each.name for each in among}
     users: defaultdict[str, set[str]] = defaultdict(set)

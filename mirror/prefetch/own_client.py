@@ -44,9 +44,10 @@ class Manifest(NamedTuple):
 
 
 class OwnClient:
-    """Connects to the agent at `url`. `get_token` is `mirror.upstream.source.Upstream.token`.
+    """Connects to the agent at `url`.
 
-    `before` is awaited before each request.
+    - `get_token` fetches a registry's bearer token; it is `mirror.upstream.source.Upstream.token`.
+    - `before` is awaited before each request, so that the caller can delay the request.
     """
 
     def __init__(
@@ -68,7 +69,10 @@ class OwnClient:
 
 
 class OwnConnection:
-    """Created by `OwnClient.connect`. All methods can raise `PullFailedError` and `UnavailableError`."""
+    """A connection for one repository, from `OwnClient.connect`.
+
+    All methods can raise `PullFailedError` and `UnavailableError`.
+    """
 
     def __init__(
         self,
@@ -133,8 +137,8 @@ class OwnConnection:
                     f"the registry redirects to {other}, which requires a login. Credentials of prefetch_auth_file "
                     "go only to the registry that they are for: name the image by the host that serves it"
                 )
-            shown = "with the credentials of prefetch_auth_file" if self._login else "without credentials"
-            raise PullFailedError(f"the registry refuses it {shown}")
+            login_text = "with the credentials of prefetch_auth_file" if self._login else "without credentials"
+            raise PullFailedError(f"the registry refuses it {login_text}")
         if response.status == 404:
             raise PullFailedError("the registry does not have it")
         raise UnavailableError(f"no source is available now ({response.status})")
@@ -150,7 +154,7 @@ class OwnConnection:
             raise UnavailableError(f"the agent's own client port does not answer: {reason(error)}") from error
 
     async def _authorize(self, refusal: Response) -> dict[str, str]:
-        """Return the Authorization header for a 401 response: a bearer token, or else the password.
+        """Return the Authorization header with which to retry after a 401: a bearer token, or else Basic credentials.
 
         The password is never sent to a host that the registry redirects to, or to that host's token server.
         """

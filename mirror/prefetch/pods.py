@@ -1,14 +1,17 @@
 """Detects that the runtime is pulling an image for a pod, so that prefetching can pause.
 
-It observes the requests on the client listener. Any GET indicates a pull, and so does a HEAD for an image that this
-node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as a name
-is looked up (`Lookups`), because the registry's response would be slow on a saturated link.
+The module observes the requests on the client listener. Any GET indicates a pull, and so does a HEAD for an image that
+this node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as a
+name is looked up (`Lookups`), before the response, because the registry's response would be slow on a saturated link.
 
-Prefetching's own requests are excluded. The agent's client identifies itself by its User-Agent. When the worker makes
-the runtime pull, the requests are for the repository that the worker announced, and they request the image's name once:
-by HEAD, and then by GET if it is a digest. A second request for that name means that a pod wants the same image.
+Prefetching's own requests must not count as a pod's. They come in two forms:
 
-If a pod requests the image that is being unpacked, the response waits for the current layer
+- The agent's own client is recognized by its User-Agent.
+- When the worker makes the runtime pull, the requests are recognized by the repository, which the worker has announced.
+  Such a pull requests the image's name once by HEAD, and once by GET if the name is a digest. A further request for
+  that name means that a pod wants the same image.
+
+If a pod requests the image that is being unpacked, the response waits until the current layer is unpacked
 (`mirror.prefetch.job_control`). Otherwise the pod's pull would have to start that layer again.
 
 Pulls that bypass the mirror are not detected.
@@ -33,11 +36,17 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Digest, Reference, Repository
 
 QUIET_S: Final = 10.0
-"""Prefetching resumes this long after the last sign of a pull. With less, one pull would interrupt it more often."""
+"""How long after the last sign of a pod's pull prefetching resumes. With a shorter time, prefetching would more often
+resume between two requests of the same pull, and be interrupted again.
+"""
 RESUME_S: Final = 1.0
-"""Replaces `QUIET_S` for a job that loses nothing when interrupted, so it can use the gaps between pulls."""
+"""The time that applies instead of `QUIET_S` to a job that loses nothing when interrupted. Such a job can use the short
+gaps between pulls.
+"""
 HOLD_S_MAX: Final = 20.0
-"""How long a pod's request may be held. It is less than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`."""
+"""The maximum time for which the response to a pod's request is delayed. It is less than
+`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`.
+"""
 
 
 class PodPulls:
@@ -70,7 +79,10 @@ class PodPulls:
         """Called when the runtime has resolved a name for a pod, with the digest and the request's Authorization."""
 
     def face(self, then: Observer) -> FacePulls:
-        """Return an observer for one listener, which also forwards all events to `then`."""
+        """Return an observer for one listener's requests.
+
+        It reports to this object, and forwards all events to `then`.
+        """
         return FacePulls(self, then)
 
     def begin(self, repository: Repository, reference: Reference, control: JobControl | None = None) -> None:
@@ -98,9 +110,10 @@ class PodPulls:
         return max(0.0, self._last_at + quiet_s - self._clock())
 
     def taken_over_s(self, repository: Repository, reference: Reference) -> float:
-        """Return how many more seconds to leave an image to a pod that requested it, or 0 if none did.
+        """Return for how many more seconds the worker should not fetch an image, because a pod is pulling it.
 
-        This is an estimate: a pull that finds its layers in containerd sends no further requests.
+        The result is 0 if no pod has requested the image recently. It is an estimate, because a pull that finds its
+        layers in containerd sends no further requests.
         """
         return max(0.0, self._named_at.get((repository, reference), float("-inf")) + self._quiet_s - self._clock())
 
@@ -120,7 +133,10 @@ class PodPulls:
             self._lookups -= 1
 
     def resolved(self, request: Request, digest: Digest) -> asyncio.Event | None:
-        """Record a resolved name. If a pod wants the current job's image, return an event for the end of the job."""
+        """Record that the runtime has resolved a name for a pod.
+
+        If the name is the current job's image, return an event that is set when the job ends. Otherwise return None.
+        """
         own = self._is_own(request.repository)
         if request.kind is not Kind.MANIFEST or own or not request.user_agent.startswith(RUNTIMES):
             return None
@@ -154,8 +170,9 @@ class PodPulls:
         return (repository, reference) != self._fetched and self._is_here(repository, reference)
 
     def _is_own(self, repository: Repository) -> bool:
-        """Whether the runtime is pulling this repository for the worker. Docker requests `localhost:PORT/NAME`
-        as NAME.
+        """Whether the runtime is pulling this repository for the worker.
+
+        The repository may also match without its registry, because Docker requests `localhost:PORT/NAME` as NAME.
         """
         return self._own is not None and str(repository) in {str(self._own[0]), self._own[0].name}
 

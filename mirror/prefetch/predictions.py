@@ -1,6 +1,7 @@
 """Predicts which of the announced updates this node will need, and tracks whether each prediction was right.
 
-A node follows an update if it uses the old image, within these limits for each repository:
+A prediction is a *hit* if this node pulls or uses the new image. It is a *miss* if it expires or is replaced first. A
+node follows an update if it uses the old image, within these limits for each repository:
 
 - At most `HOURLY_MAX` images per hour, and one successor per old image: a newer prediction replaces the earlier one.
 - An image that was a miss is fetched at most once more, and only for a confirmed update, such as a promoted canary.
@@ -24,12 +25,17 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.keys import Use
 
 HOURLY_MAX: Final = 4
+"""The maximum number of predictions per hour for one repository."""
 MISSES_MAX: Final = 2
+"""The number of consecutive misses in a repository after which its unconfirmed updates are ignored."""
 TRIES_MAX: Final = 2
+"""The maximum number of predictions for the same image."""
 EXPECTED_S: Final = 3600.0
-"""A prediction becomes a miss if its update has not been announced for this long."""
+"""How long a prediction stays open after its update was last announced. Then it becomes a miss."""
 REMEMBERED_S: Final = 24 * 3600.0
-"""How long an outcome is remembered for the limits."""
+"""How long a prediction is remembered after its update was last announced. The limits above count only remembered
+predictions.
+"""
 PULLING_S: Final = 600.0
 """How long a pull, on this node or another one, is assumed to be running after it began."""
 
@@ -44,7 +50,10 @@ class Outcome(Enum):
 
 @dataclass(slots=True, eq=False)
 class Guess:
-    """A prediction that this node will need an image in place of `old`."""
+    """A prediction that this node will need the image `digest` in place of the image `old`.
+
+    `heard_at` is when the update was last announced.
+    """
 
     repository: Repository
     digest: Digest
@@ -60,7 +69,10 @@ class Guess:
 
 
 class Guesses:
-    """The predictions of one node. The methods that take an event return the predictions that it created or ended."""
+    """The predictions of one node.
+
+    `heard`, `pulls`, `used` and `tick` return the predictions that they created or ended.
+    """
 
     def __init__(self) -> None:
         self._all: list[Guess] = []
@@ -112,7 +124,7 @@ class Guesses:
     def may_be_arriving(self, repository: Repository, now: float) -> bool:
         """Whether another node may still be downloading an image of this repository that this node is staging.
 
-        This includes hits, because the job continues while the pod waits for a layer.
+        Predictions that are already hits count too, because their job continues while the pod waits for a layer.
         """
         predictions = [each for each in self._all if each.repository == repository and each.outcome is not Outcome.MISS]
         return any(each.made_at > now - PULLING_S for each in predictions)

@@ -52,7 +52,11 @@ class PublicImages:
     async def check_exists(
         self, repository: Repository, reference: Reference, authorization: str | None = None
     ) -> None:
-        """Raise `mirror.core.errors.SourceError` unless the registry serves the image to a client with this header."""
+        """Raise `mirror.core.errors.SourceError` unless the registry serves the image.
+
+        The request has the given Authorization header. If the registry responds with a challenge, an anonymous token is
+        tried.
+        """
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT, authorization=authorization)
         try:
             await self._registries.authorize(request)

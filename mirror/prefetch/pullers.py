@@ -16,7 +16,10 @@ class PullFailedError(Exception):
 
 
 class Puller(Protocol):
-    """Fetches images, one at a time. All methods raise `mirror.core.errors.UnavailableError` on a temporary failure."""
+    """Fetches images, one at a time.
+
+    All methods can raise `mirror.core.errors.UnavailableError` on a temporary failure.
+    """
 
     @property
     def disk_factor(self) -> float:
@@ -28,11 +31,17 @@ class Puller(Protocol):
         ...
 
     async def has(self, image: str) -> bool:
-        """Whether a pod could start without pulling the image. Raises `PullFailedError` if that is never possible."""
+        """Whether a pod could start without pulling the image.
+
+        Raises `PullFailedError` if the runtime cannot tell, for example because containerd has no CRI plugin.
+        """
         ...
 
     async def pull(self, image: str, login: Login | None) -> None:
-        """Fetch an image. Raises `PullFailedError`. After a cancellation, the data so far is kept for the next try."""
+        """Fetch an image.
+
+        Raises `PullFailedError`. If the call is cancelled, the data so far may be kept for the next attempt.
+        """
         ...
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:

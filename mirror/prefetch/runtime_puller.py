@@ -1,13 +1,14 @@
-"""Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it as a kubelet
-would.
+"""Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it.
 
-The pull is by tag, because a kubelet looks an image up under the name in the pod's spec. It finds the layers already
-there and fetches whatever is missing. Its result decides the job, even if writing the layers failed. Outside the
+containerd's pull is requested as a kubelet would request it. It uses the job's own name for the image, such as a tag,
+because a kubelet looks an image up under the name in the pod's spec. The pull finds the layers already there and
+fetches whatever is missing. The job succeeds if this pull succeeds, even if writing the layers failed. Outside the
 `k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image record itself.
 
-All steps run under a containerd *lease* that is named after the image. If they are cancelled, containerd keeps the
-data, and the next pull resumes from it. The lease is deleted when the pull ends, because otherwise a kubelet could not
-free space by deleting the image. If the agent dies, the next agent finds the lease, or it expires.
+All steps run under a containerd *lease*, which protects data from garbage collection and is named after the image. If
+the steps are cancelled, containerd keeps the data, and the next pull resumes from it. The lease is deleted when the
+pull ends, because otherwise a kubelet could not free space by deleting the image. If the agent dies, the next agent
+finds the lease, or the lease expires.
 
 This module loads gRPC, so agents import it only when they need it.
 """
@@ -54,12 +55,16 @@ NAMESPACE: Final = unpacking.PODS
 LEASE: Final = "skvaller-prefetch-"
 """The prefix of the names of this module's leases."""
 IMAGE_LABEL: Final = "skvaller/image"
+"""The label of a lease that holds the name of the lease's image."""
 LEASE_S: Final = 24 * 3600.0
+"""The lifetime of a new lease."""
 PULL_S_MAX: Final = LEASE_S / 2
-"""A pull breaks off when its lease expires, so an attempt may take at most half the lifetime of a new lease."""
+"""The time limit for containerd's pull. A pull breaks off when its lease expires, and each attempt starts with a lease
+that has at least half its lifetime left.
+"""
 REASON_CHARACTERS_MAX: Final = 300
 DIRECTORIES_S: Final = 60.0
-"""How long containerd's answer about its directories is cached."""
+"""How long the paths of containerd's content and snapshot directories are cached."""
 
 _REFERENCE: Final = re.compile(r"(:[^/:@]+)?(@.*)?$")
 _REASONS: Final = (
@@ -82,7 +87,9 @@ class RuntimePuller:
     """
 
     disk_factor = 3.0
-    """An estimate; 2.7 was measured. The compressed layer is kept as well as the unpacked one."""
+    """The disk space needed per compressed byte, because the compressed layer is kept as well as the unpacked one. This
+    is an estimate; 2.7 was measured.
+    """
     _lease_s = LEASE_S
 
     def __init__(
@@ -167,7 +174,8 @@ class RuntimePuller:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
         A runtime handler can have its own snapshotter, so the image is unpacked for each snapshotter that containers of
-        the same repository use here. With `runtime_unpacks`, the default snapshotter is left to the pull that follows.
+        the same repository use here. If `runtime_unpacks` is true, the image is not unpacked for the default
+        snapshotter, because containerd's pull follows and does that.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)
@@ -203,7 +211,10 @@ class RuntimePuller:
                     await containerd.delete_lease(self._namespace, lease, collect=True)
 
     async def _renew(self, containerd: Containerd, unpacker: Unpacker, image: str) -> None:
-        """Make sure that the image has a lease that outlasts one attempt. The expiry of a lease cannot be changed."""
+        """Make sure that the image has a lease that outlasts one attempt.
+
+        The expiry of a lease cannot be changed. An old lease is therefore copied to a temporary name and back.
+        """
         lease, now = lease_name(image), time.time()
         create = partial(containerd.create_passing_lease, labels={IMAGE_LABEL: image}, ends_at=now + self._lease_s)
         old = (await containerd.leases(self._namespace)).get(lease)
@@ -237,7 +248,8 @@ def reason(text: str, *, has_login: bool) -> str:
 async def _record(unpacker: Unpacker, name: str, stored: StoredImage) -> None:
     """Create the record of an unpacked image, with the references that keep its parts from garbage collection."""
     for index, manifest in pairwise(stored.manifests):
-        # Not containerd's own key, which numbers the entries: that could replace the reference to another platform.
+        # containerd's own key contains the entry's position in the index. This key contains the digest instead, so that
+        # it cannot overwrite the reference to another platform.
         await unpacker.refer(index.digest, {f"content.m.skvaller.{manifest.digest.hex[:12]}": str(manifest.digest)})
     parts = {f"content.l.{number}": str(each.digest) for number, each in enumerate(stored.listed[1:])}
     await unpacker.refer(stored.manifests[-1].digest, {"content.config": str(stored.listed[0].digest), **parts})

@@ -1,11 +1,11 @@
 """Stages images in containerd: stores their content and snapshots, but creates no image record.
 
-A kubelet therefore does not find the image. It pulls with the pod's own credentials, and containerd skips every layer.
-That makes staging safe for private images. It is also safe for wrong predictions, because nothing is left when the
-lease ends.
+A kubelet therefore does not find the image. The kubelet pulls it with the pod's own credentials, and containerd skips
+every layer. That makes staging safe for private images. Staging is also safe for wrong predictions, because containerd
+deletes the data once nothing holds it.
 
-A lease holds each staged image. It expires after `STAGED_S` even without an agent, and is replaced while the image is
-still needed. The leases are the only state, so a restarted agent continues with them.
+A containerd lease holds each staged image. The lease expires after `STAGED_S` even without an agent, and the agent
+replaces it while the image is still needed. The leases are the only state, so a restarted agent continues with them.
 
 This module loads gRPC, so agents import it only when they need it.
 """
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 STAGED_LEASE: Final = "skvaller-staged-"
 """The prefix of the names of the leases that hold staged images."""
 STAGED_S: Final = 3600.0
+"""The lifetime of a lease that holds a staged image."""
 
 
 class RuntimeStager(RuntimePuller):
@@ -78,7 +79,9 @@ class RuntimeStager(RuntimePuller):
             return kept
 
     async def _hold(self, containerd: Containerd, unpacker: Unpacker, image: str, source: str) -> None:
-        """Copy the lease `source` to a new one that lasts `STAGED_S`. The expiry of a lease cannot be changed."""
+        """Copy the lease `source` to a new one that lasts `STAGED_S`, because the expiry of a lease cannot be
+        changed.
+        """
         lease = f"{STAGED_LEASE}{lease_name(image).removeprefix(LEASE)}-{time.time_ns()}"
         await containerd.create_passing_lease(self._namespace, lease, {IMAGE_LABEL: image}, time.time() + STAGED_S)
         await unpacker.copy_lease(source, lease)

@@ -1,9 +1,11 @@
 """Checks an update before this node announces it, because other nodes will download and unpack its image.
 
-- **The runtime has stored the image's manifest.** containerd fetches it only after its image verifiers have agreed.
+- **The runtime has stored the image's manifest.** containerd fetches the manifest only after its image verifiers have
+  accepted the image. A confirmed update skips this check, because a container already runs the image.
 - **The registry has the image in that repository.** Nodes serve a digest under any name, so a pod could otherwise pass
-  off its own image as a new version of another one. A tag was resolved by the registry. For a digest the registry is
-  asked, with the pod's own Authorization header, unless another node has announced the image before.
+  off its own image as a new version of another one. A tag needs no check, because the registry has resolved it. A
+  digest is requested from the registry with the pod's own Authorization header, unless it was announced or checked
+  before.
 """
 
 from __future__ import annotations
@@ -28,12 +30,15 @@ if TYPE_CHECKING:
     from mirror.prefetch.public import PublicImages
 
 VETTING_S_MAX: Final = 60.0
-"""How long the runtime and the registry may take together. containerd allows each verifier 10 s."""
+"""The time limit for both checks together. containerd allows each image verifier 10 s."""
 LOOK_S: Final = 0.05
+"""How often a check polls for the manifest in this node's store."""
 PENDING_MAX: Final = 32
 """The maximum number of updates that are checked at once. Further ones are dropped."""
 ACCEPTED_MAX: Final = 1024
-"""The maximum number of confirmed images that are remembered, for later steps of a rollout and for a rollback."""
+"""The maximum number of images that are remembered as being in their repository. They need no new request in later
+steps of a rollout or in a rollback.
+"""
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -73,7 +78,8 @@ class Vetting:
         repository, reference = parse_image_name(new.image)
         try:
             async with asyncio.timeout(VETTING_S_MAX):
-                # A confirmed update need not wait: a container runs the image, and Docker's may not be in the store.
+                # A confirmed update does not wait for the manifest. A container already runs the image, and with Docker
+                # the manifest may never be in the store.
                 while not (update.confirmed or self._node.holds(content_key(new.digest))):  # noqa: ASYNC110 (no event)
                     await asyncio.sleep(LOOK_S)
                 if isinstance(reference, Digest) and (repository, new.digest) not in self._accepted:

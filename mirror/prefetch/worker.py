@@ -1,17 +1,18 @@
-"""Runs the prefetch jobs of this node, one at a time, without delaying pods.
+"""Runs the prefetch jobs of this node, one at a time, and lets the pulls of pods go first.
 
-A job whose image is already present ends at once. Otherwise it starts when the disk has free space and no pod is
+A job whose image is already present ends at once. Otherwise the job starts when the disk has free space and no pod is
 pulling. If a pod starts to pull, the job's downloads stop immediately and resume afterwards. A layer that is being
-unpacked is always finished (`mirror.prefetch.job_control`). A job fails if it would use too many of the disk's bytes or
-inodes. That is estimated when the manifest arrives, and checked while the disk fills.
+unpacked is finished first (`mirror.prefetch.job_control`). A job fails if it would use too many of the disk's bytes or
+inodes. The space that it needs is estimated when the manifest arrives, and the disk is checked while it fills.
 
 An image is *pulled* if an operator requested it or if it is public. Other images, and all images of a rollout, are only
-*staged* (`mirror.prefetch.pullers.Stager`).
+*staged*: they get no name in the runtime (`mirror.prefetch.pullers.Stager`).
 
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
 If a prefetched image disappears, most likely a kubelet deleted it. Jobs for configured images and for copies do not
-fetch it again within `DELETED_S`, because a full disk or `imageMaximumGCAge` would only delete it again.
+fetch it again within `DELETED_S`, because the kubelet would only delete it again, for a full disk or for
+`imageMaximumGCAge`.
 """
 
 from __future__ import annotations
@@ -47,35 +48,42 @@ if TYPE_CHECKING:
     from mirror.prefetch.pullers import Puller, Stager
 
 START_S: Final = 20.0
-"""How long an agent without jobs waits before it cleans up after an earlier agent. By then the configured images have
-their jobs (`mirror.prefetch.configured.START_S`), which reuse the partial downloads.
+"""How long an agent without jobs waits before it deletes the partial downloads of an earlier agent. By then the jobs
+for the configured images exist (`mirror.prefetch.configured.START_S`), so their partial downloads are kept and reused.
 """
 LOOK_S: Final = 0.5
 """How often the progress of a pull is measured."""
 DISK_S: Final = 0.1
-"""How often the disks are checked during a pull: the unpacked size of a layer is not known beforehand."""
+"""How often the disk is checked during a pull. The checks are needed because the unpacked size of a layer is not known
+beforehand.
+"""
 AGAIN_S: Final = 5.0
 """The pause before a retry when the runtime or the image's source is unavailable."""
 TRIES_MAX: Final = 12
-"""A job fails after this many such attempts in a row."""
+"""The number of consecutive attempts with an unavailable runtime or source after which a job fails."""
 TURN_S: Final = 10.0
+"""The first time slice of a download. Each of the job's later slices is twice as long as the previous one."""
 SLOW_S: Final = 60.0
-"""A download that has run for `TURN_S` and still needs more than `SLOW_S` lets other jobs go first. Each of its turns
-is twice as long as the previous one.
+"""The remaining time above which a download counts as slow. At the end of its time slice, a slow download lets other
+jobs go first.
 """
 PUBLIC_S_MAX: Final = 3.0
+"""The time limit for checking with the registry whether an image is public, if the image could also be staged."""
 REGISTRY_AWAY_S: Final = 60.0
-"""How long a registry is skipped after it failed to report within `PUBLIC_S_MAX` whether an image is public."""
+"""How long a registry is not queried after such a check failed or timed out. Its images are staged meanwhile."""
 EXPIRE_S: Final = 10.0
 """How often staged images are checked, while there are any."""
 STAGED_MARGIN_PERCENT: Final = 5
-"""Staged images are released when disk usage exceeds the limit by this margin, because a kubelet cannot delete them."""
+"""How many percentage points the disk usage may exceed `prefetch_disk_percent_max` before all staged images are
+released. The agent has to release them, because a kubelet cannot delete them.
+"""
 
 LEAVING_S: Final = 1.0
-LEAVING_STEPS: Final = 100
-"""How long the runtime may take to close its connections after its pull was cancelled. It usually takes
-milliseconds.
+"""How long the worker keeps stopping the downloads of a cancelled pull. The runtime must close its connections within
+this time, and usually takes milliseconds.
 """
+LEAVING_STEPS: Final = 100
+"""How many times during `LEAVING_S` the worker tries to stop those downloads."""
 PAUSED_LOOK_S: Final = 0.05
 """How often a paused job checks whether the pods' pulls are over."""
 DELETED_S: Final = 12 * 3600.0
@@ -118,13 +126,15 @@ class Limits(Protocol):
 class Surroundings:
     """The worker's dependencies.
 
+    - `pods` detects the pulls of pods, and `arrivals` measures a job's progress.
     - `limits` returns the current settings.
     - `check_public` raises `mirror.core.errors.SourceError` for an image that is not public.
-    - `mirroring` returns whether the mirror is switched on. Jobs need it, or every node would go to the registry
-      itself.
+    - `mirroring` returns whether the mirror is switched on. Jobs run only if it is, because otherwise every node would
+      download the image from the registry.
     - `end_unread` stops the agent's downloads of the given objects if they have no reader left.
     - `open_stager` creates the stager. Without it, only images that can be pulled are fetched.
     - `check_rules` raises `mirror.core.errors.SourceError` for an image that must not even be staged.
+    - `guard` enforces the free space that the agent always leaves on a disk.
     - `is_pushed` returns whether an image's name is a pushed tag.
     """
 
@@ -158,12 +168,15 @@ class _DeletedError(Exception):
 
 
 class Worker:
-    """Runs the jobs of a queue. `open_puller` is called at the first job or after `START_S`, to keep startup fast."""
+    """Runs the jobs of the queue `wishes`.
+
+    `open_puller` is called only at the first job or after `START_S`, to keep the agent's start fast.
+    """
 
     def __init__(
         self, wishes: Wishes, open_puller: Callable[[], Awaitable[Puller]], surroundings: Surroundings
     ) -> None:
-        self._wishes = wishes
+        self._jobs = wishes
         self._open_puller = open_puller
         self._dependencies = surroundings
         self._woken = asyncio.Event()
@@ -184,13 +197,13 @@ class Worker:
         while True:
             self._woken.clear()
             await self._expire()
-            if status := self._wishes.next():
+            if status := self._jobs.next():
                 is_clean = False
                 await self._try(puller, status)
                 continue
             is_clean = is_clean or await self._clean_up(puller)
             pause = min(self._expire_at - time.monotonic(), math.inf if is_clean else AGAIN_S)
-            if (again_s := self._wishes.next_in_s()) is not None:
+            if (again_s := self._jobs.next_in_s()) is not None:
                 pause = min(pause, again_s)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._woken.wait(), None if pause == math.inf else pause)
@@ -208,7 +221,7 @@ class Worker:
         """Free the data of unfinished pulls that no job or pod needs. Returns False if this must be repeated later."""
         pods = self._dependencies.pods
         self._unfinished = {name for name in self._unfinished if pods.taken_over_s(*parse_image_name(name))}
-        waiting = [each for each in self._wishes.all() if not each.ended]
+        waiting = [each for each in self._jobs.all() if not each.ended]
         wanted = [name for each in waiting for name in (each.image, _by_digest(each)) if name]
         try:
             for each in filter(None, (puller, self._stager)):
@@ -240,7 +253,7 @@ class Worker:
         try:
             await self._run_job(puller, status)
         except _TooSlowError:
-            self._wishes.yields(image)
+            self._jobs.yields(image)
         except NoSpaceError as error:
             self._fail(image, str(error), "disk")
             await self._clean_up(puller)
@@ -251,7 +264,7 @@ class Worker:
         except UnavailableError as error:
             self._tries[image] += 1
             if self._tries[image] < TRIES_MAX:
-                self._wishes.waits(image, str(error), AGAIN_S)
+                self._jobs.waits(image, str(error), AGAIN_S)
                 return
             self._fail(image, str(error), "refused")
         except Exception as error:
@@ -271,10 +284,10 @@ class Worker:
             await asyncio.sleep(LEAVING_S / LEAVING_STEPS)
 
     def _fail(self, image: str, reason: str, result: str, again_s: float | None = None) -> None:
-        status = self._wishes.get(image)
-        asked_for = status is None or status.with_credentials  # automatic jobs often meet private images
-        log.log(logging.WARNING if asked_for else logging.INFO, "%s is not prefetched: %s", image, reason)
-        self._wishes.fails(image, reason, again_s)
+        status = self._jobs.get(image)
+        is_from_operator = status is None or status.with_credentials  # automatic jobs often meet private images
+        log.log(logging.WARNING if is_from_operator else logging.INFO, "%s is not prefetched: %s", image, reason)
+        self._jobs.fails(image, reason, again_s)
         self._dependencies.observer.ended(result, 0)
 
     async def _run_job(self, puller: Puller, status: Status) -> None:
@@ -293,27 +306,33 @@ class Worker:
         if puller is self._stager and await puller.has(name):
             self._end_as_present(image)
         elif pause := pods.taken_over_s(*parse_image_name(name)):
-            self._wishes.waits(image, "a pod pulls this image", pause)
+            self._jobs.waits(image, "a pod pulls this image", pause)
         elif pause := pods.quiet_in_s(resumable=isinstance(puller, Resumable)):
             await self._wait_for_pods(image, pause)
-        elif self._wishes.get(image):  # it may have been withdrawn meanwhile
+        elif self._jobs.get(image):  # it may have been withdrawn meanwhile
             await self._fetch(puller, status, name)
 
     def _may_have_moved(self, status: Status) -> bool:
-        """Whether a command names a pushed tag. Builds reuse those, and a pull of an unchanged one costs nothing."""
+        """Whether a command names a pushed tag, which is then pulled even if it is present.
+
+        Builds often push to the same tag again, and pulling an unchanged tag downloads no layer.
+        """
         return Source.COMMAND in status.sources and self._dependencies.is_pushed(status.image)
 
     async def _wait_for_pods(self, image: str, seconds: float) -> None:
-        self._wishes.waits(image, "a pod pulls an image")
+        self._jobs.waits(image, "a pod pulls an image")
         with suppress(TimeoutError):  # wake up for a new job, whose image may be present
             await asyncio.wait_for(self._woken.wait(), seconds)
 
     def _end_as_present(self, image: str) -> None:
-        self._wishes.ends(image)
+        self._jobs.ends(image)
         self._dependencies.observer.ended("present", 0)
 
     async def _choose(self, puller: Puller, status: Status) -> tuple[Puller, str]:
-        """Return the puller with the image's name, or the stager with its name by digest."""
+        """Decide between pulling and staging.
+
+        Return the puller and the job's image name, or the stager and the image's name by digest.
+        """
         if status.with_credentials:
             return puller, status.image
         repository, reference = parse_image_name(status.image)
@@ -349,7 +368,7 @@ class Worker:
     async def _fetch(self, puller: Puller, status: Status, name: str) -> None:
         image, pods, staged = status.image, self._dependencies.pods, puller is self._stager
         repository, reference = parse_image_name(name)
-        self._wishes.pulls(image)
+        self._jobs.pulls(image)
         began_at = time.monotonic()
         control = JobControl()
         if isinstance(puller, Resumable):
@@ -371,7 +390,7 @@ class Worker:
         except _PreemptedError:
             pods.end()
             pulling.cancel()
-            self._wishes.waits(image, "a pod pulls an image")
+            self._jobs.waits(image, "a pod pulls an image")
             if not control.awaited.is_set():
                 await self._stop_fetching(image)  # at once, while the pull still closes its connections
             return
@@ -387,7 +406,7 @@ class Worker:
             self._fetched_at[image] = time.monotonic()
         seconds = time.monotonic() - began_at
         log.info("%s was %s in %.1f s", image, "staged" if staged else "prefetched", seconds)
-        self._wishes.ends(image, seconds=seconds)
+        self._jobs.ends(image, seconds=seconds)
         self._dependencies.observer.ended("pulled", size)
 
     async def _watch(
@@ -408,11 +427,11 @@ class Worker:
                 if guard.done() and not pull.done():
                     await guard
             if arrived := await self._dependencies.arrivals.look(*parse_image_name(name)):
-                self._wishes.progress(status.image, *arrived)
+                self._jobs.progress(status.image, *arrived)
                 if not size and not pull.done() and not control.awaited.is_set():
                     self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
                 size = arrived.total
-            waiting = self._wishes.next()
+            waiting = self._jobs.next()
             may_stop = control.idle.is_set() and not pull.done()
             if time_slice.is_too_slow(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
                 raise _TooSlowError
@@ -469,7 +488,7 @@ class Worker:
 
 
 class _TimeSlice:
-    """The time slice of a download. It may run for `seconds`, however slow it is."""
+    """The time for which a download may run before its rate is judged."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds

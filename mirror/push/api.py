@@ -135,8 +135,9 @@ class PushApi:
         self._receiving = 0
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
-        """Return middleware that answers pushes and leaves all other requests to `app`. Install it behind the check
-        that accepts only loopback clients.
+        """Return middleware that answers pushes and leaves all other requests to `app`.
+
+        Install it behind the check that accepts only loopback clients.
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
@@ -225,7 +226,7 @@ class PushApi:
     def _issue_token(self, http: Request, password: str) -> Response:
         if http.method != "GET":  # OAuth 2; clients fall back to GET
             raise PushError(404, "UNSUPPORTED", "request a token with GET")
-        # A token request for pulls only always gets the anonymous token, for two reasons. Docker sends its Docker Hub
+        # A token request with only pull scopes gets the anonymous token, for two reasons. Docker sends its Docker Hub
         # login to a mirror's token endpoint, and that login must not fail a pull. Also, a HEAD with the push token
         # would restart the image's expiry.
         scopes = " ".join(http.query_params.getlist("scope")).split()

@@ -186,8 +186,9 @@ class Blobs:
     # Keeping and deleting.
 
     def touch(self, digest: Digest) -> None:
-        """Keep a blob for `UPLOADED_S` from now, so that a later manifest can list it. Ignores a blob that is
-        not here.
+        """Keep a blob for `UPLOADED_S` from now, so that a later manifest can list it.
+
+        Ignores a blob that is not here.
         """
         if digest in self.sizes:
             self._uploaded[digest] = self._clock() + UPLOADED_S

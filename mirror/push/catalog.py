@@ -105,8 +105,9 @@ class Record:
 
     @property
     def order(self) -> tuple[int, bytes]:
-        """The sort key for the records of a name; the winner sorts last. The other fields break a tie between
-        versions.
+        """The sort key for the records of a name; the winner sorts last.
+
+        The other fields break a tie between versions.
         """
         return self.version, orjson.dumps(self.to_json())
 
@@ -208,8 +209,9 @@ class Report:
 
 
 def object_key(digest: Digest, kind: Kind = Kind.BLOB) -> bytes:
-    """Return the gossip key with which a member advertises an object in its push directory. A manifest is advertised
-    under both kinds.
+    """Return the gossip key with which a member advertises an object in its push directory.
+
+    A manifest is advertised under both kinds.
     """
     return (b"h" if kind is Kind.BLOB else b"m") + content_key(digest)
 
@@ -282,8 +284,9 @@ class Catalog:
         return [each for each in recent if not self.is_removed_by_digest(each)]
 
     def is_removed_by_digest(self, record: Record, digest: Digest | None = None) -> bool:
-        """Whether `digest` was removed from the record's repository after the record was pushed. The default is the
-        record's own digest.
+        """Whether `digest` was removed from the record's repository after the record was pushed.
+
+        The default is the record's own digest.
         """
         digest = digest or record.digest
         last = self.winners.get(Name(record.name.repository, digest)) if digest else None
@@ -400,8 +403,9 @@ class Catalog:
                 self._replaced[known] = None
 
     def age(self, now: float) -> None:
-        """Forget old tombstones, old replaced images and the marks of images that are gone. An old tombstone stays the
-        winner while any member still has a report about its name.
+        """Forget old tombstones, old replaced images and the marks of images that are gone.
+
+        An old tombstone stays the winner while any member still has a report about its name.
         """
         ages = ((record, since or now) for record, since in self._replaced.items())
         self._replaced = {record: since for record, since in ages if abs(now - since) < REPLACED_S}

@@ -36,8 +36,9 @@ request, so only this many bytes are in both the temporary copy and the agent's 
 
 
 class RegistryError(Exception):
-    """The agent refused a request or did not respond. `status` is the HTTP status, or 0 without one. `code` is the OCI
-    error code, if any.
+    """The agent refused a request or did not respond.
+
+    `status` is the HTTP status, or 0 without one. `code` is the OCI error code, if any.
     """
 
     def __init__(self, message: str, status: int = 0, code: str = "") -> None:

@@ -98,8 +98,9 @@ class Collector:
                     self._directory.discard(record)
 
     async def ending_soon(self) -> set[Record]:
-        """Return the referrers that will be removed soon, because their subject is a replaced image. Raises
-        `SourceError`.
+        """Return the referrers that will be removed soon, because their subject is a replaced image.
+
+        Raises `SourceError`.
         """
         catalog, ending = self._reports.catalog, set[Record]()
         for repository in sorted({each.name.repository for each in catalog.images() if follows_subject(each)}):
@@ -168,8 +169,9 @@ class Collector:
     # Expiring, and referrers without a subject.
 
     async def _find_removable(self, placement: Placement, expired: Mapping[Record, bool]) -> None:
-        """Find the images that this node votes to remove. `expired` maps each expired image to whether it may be in
-        use.
+        """Find the images that this node votes to remove.
+
+        `expired` maps each expired image to whether it may be in use.
         """
         candidates: dict[Repository, list[Record]] = {}
         for each in placement.catalog.winners.values():

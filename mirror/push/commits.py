@@ -36,8 +36,9 @@ class UnconfirmedError(UnavailableError):
 
 
 class MovedError(Exception):
-    """A push was meant to replace a certain image, but the name now has another one. The push did not change
-    the name.
+    """A push was meant to replace a certain image, but the name now has another one.
+
+    The push did not change the name.
     """
 
 
@@ -145,8 +146,10 @@ class Commits:
         return await self._save(self._reports.catalog.stamp(offer, self._now(), after), objects)
 
     async def end(self, record: Record) -> Record:
-        """Save a tombstone for exactly this record. The tombstone beats the record and its renewal, but loses to any
-        later push, even one that this node does not know yet.
+        """Save a tombstone for exactly this record.
+
+        The tombstone beats the record and its renewal, but loses to any later push, even one that this node does not
+        know yet.
         """
         return await self._save(Record(record.name, None, pushed_at=int(self._now()), version=record.version + 2), ())
 

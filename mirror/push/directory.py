@@ -66,8 +66,9 @@ class Directory:
         self._watchers.append(watcher)
 
     async def load(self) -> Contents:
-        """Create or read the directory, and return its contents. Once it has been read, later calls return empty
-        contents. A failure sets `files.problem`.
+        """Create or read the directory, and return its contents.
+
+        Once it has been read, later calls return empty contents. A failure sets `files.problem`.
         """
         found = await self.files.open()
         if found is None:
@@ -101,8 +102,10 @@ class Directory:
         self.files.close()
 
     def begin(self, algorithm: str = "sha256") -> Upload:
-        """Start the upload of a blob. The bytes are hashed with `algorithm` as they arrive. If the blob's digest turns
-        out to use another algorithm, the file is read and hashed again.
+        """Start the upload of a blob.
+
+        The bytes are hashed with `algorithm` as they arrive. If the blob's digest turns out to use another algorithm,
+        the file is read and hashed again.
         """
         return Upload(self.files, self.blobs, algorithm)
 
@@ -111,8 +114,9 @@ class Directory:
         return self._stored[record].objects.keys() if record in self._stored else ()
 
     def manifests(self, record: Record) -> Collection[Digest]:
-        """Return the manifests of a current or replaced record on this node. For any other record, return only its
-        root.
+        """Return the manifests of a current or replaced record on this node.
+
+        For any other record, return only its root.
         """
         if record in self._stored:
             return self._stored[record].manifests
@@ -245,8 +249,9 @@ class Directory:
             self._notify(record.name)
 
     def _sweep_blobs(self) -> None:
-        """Delete unused blobs. Those of replaced images are protected first, because a deleted image may have shared
-        them.
+        """Delete unused blobs.
+
+        Those of replaced images are protected first, because a deleted image may have shared them.
         """
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())

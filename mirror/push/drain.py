@@ -31,8 +31,9 @@ class DrainApi:
         self._tokens = tokens
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
-        """Return middleware that answers drain requests and leaves all others to `app`. Install it behind the check
-        that accepts only loopback clients.
+        """Return middleware that answers drain requests and leaves all others to `app`.
+
+        Install it behind the check that accepts only loopback clients.
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:

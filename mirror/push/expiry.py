@@ -47,8 +47,9 @@ image's lifetime.
 
 
 class Expiry:
-    """This node's view of time and of the images in use. In all methods, `now` is Unix time and `monotonic` is the time
-    of this node's monotonic clock.
+    """This node's view of time and of the images in use.
+
+    In all methods, `now` is Unix time and `monotonic` is the time of this node's monotonic clock.
     """
 
     def __init__(self, node: Node) -> None:
@@ -61,8 +62,9 @@ class Expiry:
         self._decides_alone_at = math.inf
 
     def start(self, now: float, monotonic: float, *, has_met: bool) -> None:
-        """Start the timers once the node has joined. `has_met` is whether the node knew other members before
-        its start.
+        """Start the timers once the node has joined.
+
+        `has_met` is whether the node knew other members before its start.
         """
         self._monotonic = self._started_at = monotonic
         self._offset = now - monotonic
@@ -109,8 +111,9 @@ class Expiry:
 
 
 def kept_record(replaced: Record) -> Record:
-    """Return the record that keeps a replaced image under its digest. All holders of the image compute the same
-    record.
+    """Return the record that keeps a replaced image under its digest.
+
+    All holders of the image compute the same record.
     """
     assert replaced.digest is not None
     name = Name(replaced.name.repository, replaced.digest)

@@ -99,8 +99,9 @@ class Fetcher:
         return sizes
 
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
-        """Fetch the objects of a record and return their digests. They come from the record's holders, or else from
-        nodes that have pulled the image.
+        """Fetch the objects of a record and return their digests.
+
+        They come from the record's holders, or else from nodes that have pulled the image.
         """
         if record.digest is None:
             return ()

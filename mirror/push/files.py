@@ -54,8 +54,9 @@ class NoSpaceError(SourceError):
 
 
 class Stored(NamedTuple):
-    """The content of a record's file. `objects` has the size of each object, and `manifests` says which are
-    manifests.
+    """The content of a record's file.
+
+    `objects` has the size of each object, and `manifests` says which are manifests.
     """
 
     record: Record
@@ -93,8 +94,9 @@ class Files:
         self._is_read = False
 
     async def open(self) -> Contents | None:
-        """Create and lock the directory. The first call that can read it returns its contents, and other calls return
-        None.
+        """Create and lock the directory.
+
+        The first call that can read it returns its contents, and other calls return None.
         """
         problem, contents = "", None
         try:
@@ -123,8 +125,9 @@ class Files:
         return await begin_in_thread(self.threads, partial(work, *arguments))
 
     async def change(self, work: Callable[..., T], *arguments: object) -> T:
-        """Run `work(*arguments)`, which writes files, in a thread. Raises `NoSpaceError` instead of `OSError`, and also
-        if `problem` is set.
+        """Run `work(*arguments)`, which writes files, in a thread.
+
+        Raises `NoSpaceError` instead of `OSError`, and also if `problem` is set.
         """
         if self.problem:
             raise NoSpaceError(self.problem)
@@ -231,8 +234,9 @@ def cannot_write(error: OSError) -> str:
 
 
 def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary: Path, file: Path) -> None:
-    """Write a document atomically, with a checksum of `covered(document)`. A power cut leaves the old file or the new
-    one.
+    """Write a document atomically, with a checksum of `covered(document)`.
+
+    A power cut leaves the old file or the new one.
     """
     try:
         temporary.write_bytes(orjson.dumps(document | {"checksum": str(Digest.of(orjson.dumps(covered(document))))}))
@@ -245,8 +249,9 @@ def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary:
 
 
 def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
-    """Read and verify a file that `_seal` wrote. Return the document, and whether it had a checksum. Only the files of
-    0.2.0 have none.
+    """Read and verify a file that `_seal` wrote.
+
+    Return the document, and whether it had a checksum. Only the files of 0.2.0 have none.
     """
     document = orjson.loads(file.read_bytes())
     checksum = document.pop("checksum", None)
@@ -256,8 +261,9 @@ def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
 
 
 def _unverifiable(document: Any) -> object:
-    """Return the fields of a record file that need the checksum. The image's name is verified by the file's name
-    instead, and the digests by the blobs.
+    """Return the fields of a record file that need the checksum.
+
+    The image's name is verified by the file's name instead, and the digests by the blobs.
     """
     return document["record"][4:], list(document["objects"].values())
 

@@ -39,8 +39,9 @@ class Handover:
         self.is_leaving = False
 
     def announce(self) -> None:
-        """Publish whether this node keeps copies. Call this regularly, because it also updates the timer behind
-        `empties`.
+        """Publish whether this node keeps copies.
+
+        Call this regularly, because it also updates the timer behind `empties`.
         """
         directory, reports = self._directory, self._reports
         is_willing = self._keeps_copies and directory.blobs.bytes_max > 0 and not directory.is_draining
@@ -56,14 +57,16 @@ class Handover:
 
     @property
     def awaits_members(self) -> bool:
-        """Whether this agent never keeps copies and knows no other member yet. That is normal for an agent for CI jobs
-        that has just started.
+        """Whether this agent never keeps copies and knows no other member yet.
+
+        That is normal for an agent for CI jobs that has just started.
         """
         return not self._keeps_copies and not self._node.members()
 
     def why_no_node_stores(self, placement: Placement) -> str:
-        """If no node keeps copies, return the reason and its remedy. Return "" if a node keeps copies, or if one did so
-        recently and may only be restarting.
+        """If no node keeps copies, return the reason and its remedy.
+
+        Return "" if a node keeps copies, or if one did so recently and may only be restarting.
         """
         if placement.nodes:
             return ""
@@ -74,8 +77,9 @@ class Handover:
         return "no running node keeps pushed images: check push, push_nodes and push_bytes_max on the nodes' agents"
 
     async def drain(self, *, undo: bool = False) -> None:
-        """Stop keeping copies, or start again with `undo`. Other nodes take over the copies, and this node then deletes
-        its own.
+        """Stop keeping copies, or start again with `undo`.
+
+        Other nodes take over the copies, and this node then deletes its own.
         """
         await self._reports.joined.wait()
         await self._directory.set_draining(not undo)

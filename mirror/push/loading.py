@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """The result of loading an image under a name. `kept` lists the platforms that remain from the name's earlier
-    image.
+    """The result of loading an image under a name.
+
+    `kept` lists the platforms that remain from the name's earlier image.
     """
 
     name: Name
@@ -113,8 +114,9 @@ def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None
 
 
 def _variants(client: RegistryClient, repository: Repository, root: Digest) -> list[Variant]:
-    """Return an image's variants, or an empty list if it cannot be read. The error is ignored so that loading an image
-    again can repair a lost or damaged one.
+    """Return an image's variants, or an empty list if it cannot be read.
+
+    The error is ignored so that loading an image again can repair a lost or damaged one.
     """
     try:
         return client.variants(repository, root)

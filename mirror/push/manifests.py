@@ -123,8 +123,10 @@ def _parts(document: _Object, *, is_index: bool) -> tuple[Part, ...]:
 
 
 def _kind_of(entry: object) -> Kind:
-    """Return whether an index entry is a blob or a manifest. An index may list layers, as BuildKit's cache does.
-    Runtimes do not parse such an entry, so it cannot hide further digests.
+    """Return whether an index entry is a blob or a manifest.
+
+    An index may list layers, as BuildKit's cache does. Runtimes do not parse such an entry, so it cannot hide further
+    digests.
     """
     media_type = entry.get("mediaType") if isinstance(entry, dict) else None
     return Kind.BLOB if isinstance(media_type, str) and media_type.startswith(_BLOB_TYPES) else Kind.MANIFEST

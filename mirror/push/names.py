@@ -109,8 +109,9 @@ class Names:
         return record, holders
 
     async def skip_push(self, name: Name) -> bool:
-        """Whether a pushing client may skip this manifest. If so, the image's expiry restarts as if it had been pushed
-        again.
+        """Whether a pushing client may skip this manifest.
+
+        If so, the image's expiry restarts as if it had been pushed again.
         """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
@@ -163,8 +164,9 @@ class Names:
         return is_known
 
     async def keep_blob(self, repository: Repository, digest: Digest) -> bool:
-        """Keep a blob that was pushed before, so that a manifest may list it. Returns False if no node's push directory
-        has the blob, even if a node has pulled it from a registry.
+        """Keep a blob that was pushed before, so that a manifest may list it.
+
+        Returns False if no node's push directory has the blob, even if a node has pulled it from a registry.
         """
         with suppress(SourceError):
             await self._repositories.keep_blob(repository, digest)

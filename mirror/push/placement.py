@@ -71,8 +71,9 @@ class Placement:
 
     @property
     def basis(self) -> object:
-        """The inputs that the placement of all names depends on. When they change, every name has to be placed
-        again.
+        """The inputs that the placement of all names depends on.
+
+        When they change, every name has to be placed again.
         """
         return self._up, dict(self.catalog.accepting), {name: self._level(name) for name in self._nodes}
 
@@ -122,8 +123,9 @@ class Placement:
         return set(self.chosen(record)) <= set(self.holders(record))
 
     def is_confirmed(self, record: Record) -> bool:
-        """Whether two nodes have the record, in two zones if a second zone can take a copy. One node is enough if it is
-        the only one that keeps copies.
+        """Whether two nodes have the record, in two zones if a second zone can take a copy.
+
+        One node is enough if it is the only one that keeps copies.
         """
         holders = self.keepers(record)
         if len(holders) < min(CONFIRMED_COPIES, self.copies_wanted):
@@ -173,8 +175,9 @@ class Placement:
         return len(self.keepers(record)) >= self.copies_wanted and self.is_settled(record)
 
     def votes(self, me: str, record: Record) -> bool:
-        """Whether `me` votes on the expiry of an image. The holders vote. If fewer than two holders run a release with
-        the `COLLECTS` feature, all members vote.
+        """Whether `me` votes on the expiry of an image.
+
+        The holders vote. If fewer than two holders run a release with the `COLLECTS` feature, all members vote.
         """
         holders = self.holders(record)
         return me in holders or sum(self._has(name, COLLECTS) for name in holders) < CONFIRMED_COPIES

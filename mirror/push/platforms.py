@@ -18,8 +18,9 @@ if TYPE_CHECKING:
 
 
 class PlatformReports:
-    """Publishes the platforms of an image whenever its name changes on this node. For an image without such a report,
-    `skvaller images` reads the manifests itself.
+    """Publishes the platforms of an image whenever its name changes on this node.
+
+    For an image without such a report, `skvaller images` reads the manifests itself.
     """
 
     def __init__(self, reports: Reports, directory: Directory) -> None:

@@ -34,8 +34,9 @@ def registries_file(epoch_file: Path) -> Path:
 
 
 def read_registries(file: Path) -> list[str]:
-    """Return the valid names in the file. An unreadable file counts as empty, so that it cannot fail the mirror's
-    setup.
+    """Return the valid names in the file.
+
+    An unreadable file counts as empty, so that it cannot fail the mirror's setup.
     """
     names = []
     with suppress(OSError):
@@ -46,8 +47,9 @@ def read_registries(file: Path) -> list[str]:
 
 
 async def keep_registries(file: Path, catalog: Catalog, accepted: Container[str]) -> None:
-    """Keep the file up to date until cancelled. Adds the catalog's registries that are in `accepted`, and removes
-    registries that are not in `accepted`.
+    """Keep the file up to date until cancelled.
+
+    Adds the catalog's registries that are in `accepted`, and removes registries that are not in `accepted`.
     """
     written = set(await in_thread(read_registries, file))
     wanted, revision, has_warned = written, -1, False

@@ -86,8 +86,9 @@ class Reports:
 
     @contextmanager
     def marking(self, mark: State, offer: Record) -> Iterator[None]:
-        """Report a mark until the context ends. Use this during a push; afterwards the image's holders report
-        the mark.
+        """Report a mark until the context ends.
+
+        Use this during a push; afterwards the image's holders report the mark.
         """
         self.publish(offer.name, mark.value, [Report(mark, "", offer)])
         try:
@@ -139,8 +140,9 @@ class Reports:
             self.is_index_full |= not self._node.holds(key)
 
     def _change(self, key: bytes, in_gossip: Callable[[bytes], object], in_catalog: Callable[[bytes], None]) -> None:
-        """Add or remove a key in gossip. If it is the only key that has changed, apply it directly to the catalog,
-        which saves comparing all keys.
+        """Add or remove a key in gossip.
+
+        If it is the only key that has changed, apply it directly to the catalog, which saves comparing all keys.
         """
         before = self._node.group_changes
         in_gossip(key)

@@ -58,8 +58,9 @@ class Repositories:
         return [record for record in found if record]
 
     def recorded_as(self, name: Name) -> Name:
-        """Return the name as the catalog spells it, which may lack `library/`. An unknown name is returned
-        unchanged.
+        """Return the name as the catalog spells it, which may lack `library/`.
+
+        An unknown name is returned unchanged.
         """
         return next((record.name for record in self.tagged(name)), name)
 

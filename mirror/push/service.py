@@ -139,8 +139,10 @@ class PushService:
         return PushedOrUpstream(self._images, *args, **kwargs)
 
     def for_clients(self, pull: Source, mirror: Source, lists: Lists) -> ForClients:
-        """Return the client port's source. It fetches pushed images through `pull`, and all others through `mirror`.
-        `lists` serves the tag and referrer lists of the other registries.
+        """Return the client port's source.
+
+        It fetches pushed images through `pull`, and all others through `mirror`. `lists` serves the tag and referrer
+        lists of the other registries.
         """
         return ForClients(self._images, pull, mirror, lists)
 
@@ -188,8 +190,9 @@ class PushService:
         }
 
     def _view(self, ending: set[Record]) -> list[dict[str, Any]]:
-        """Describe each image for the API. `ending` has the referrers of replaced images, which are shown as expiring
-        in `REPLACED_S`.
+        """Describe each image for the API.
+
+        `ending` has the referrers of replaced images, which are shown as expiring in `REPLACED_S`.
         """
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()
@@ -225,8 +228,9 @@ class PushService:
         return self.replica.catalog.count_images()
 
     def _space_used(self) -> float:
-        """Return the share of this node's space that is used. It is 0 for a node without images, even if the disk is
-        full.
+        """Return the share of this node's space that is used.
+
+        It is 0 for a node without images, even if the disk is full.
         """
         has_images = any(each.digest for each in self._directory.records.values())
         return self._directory.usage().percent / 100 if has_images else 0
@@ -237,8 +241,9 @@ class PushService:
 
 
 class _Holders:
-    """Wraps `peers`, and rewrites the registry of every request to `skvaller.internal`. Every holder serves that
-    registry, whatever its `push_registries` are.
+    """Wraps `peers`, and rewrites the registry of every request to `skvaller.internal`.
+
+    Every holder serves that registry, whatever its `push_registries` are.
     """
 
     def __init__(self, peers: Source) -> None:

@@ -153,8 +153,9 @@ class PushedImages:
 
 
 class PushedOrUpstream(Upstream):
-    """An `Upstream` that serves the registries that accept pushes from the cluster. Their names are never looked up in
-    DNS.
+    """An `Upstream` that serves the registries that accept pushes from the cluster.
+
+    Their names are never looked up in DNS.
     """
 
     def __init__(self, images: PushedImages, *args: Any, **kwargs: Any) -> None:
@@ -178,8 +179,9 @@ class PushedOrUpstream(Upstream):
         return await (self._images.list if self._is_pushed(request) else super().list)(request)
 
     async def greet(self, registry: str, authorization: str | None) -> None:
-        """Request `/v2/` from a real registry. Does nothing for a registry that accepts pushes, which needs no
-        login.
+        """Request `/v2/` from a real registry.
+
+        Does nothing for a registry that accepts pushes, which needs no login.
         """
         if registry not in self._images.registries:
             await super().greet(registry, authorization)
@@ -234,8 +236,9 @@ class ForPeers:
         self._both = FirstOf([images.directory.reader, others])
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. A pushed blob is then kept for a while, because the peer's client may skip
-        uploading it.
+        """Describe an object.
+
+        A pushed blob is then kept for a while, because the peer's client may skip uploading it.
         """
         descriptor = await self._source(request).resolve(request)
         if request.kind is Kind.BLOB and request.repository.registry in self._registries:

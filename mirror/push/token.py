@@ -1,5 +1,7 @@
-"""The push token. It is derived from the cluster secret, and authorizes only operations on pushed images: pushing,
-removing and prefetching them, and draining a node.
+"""The push token.
+
+It is derived from the cluster secret, and authorizes only operations on pushed images: pushing, removing and
+prefetching them, and draining a node.
 """
 
 from __future__ import annotations

@@ -56,8 +56,9 @@ class TokenGuard:
         self._upstream = upstream
 
     def in_front_of(self, app: ASGIApp, itself: str = "") -> ASGIApp:
-        """Return middleware that guards `app`. If the app serves only one registry, `itself` is that registry's
-        name.
+        """Return middleware that guards `app`.
+
+        If the app serves only one registry, `itself` is that registry's name.
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:

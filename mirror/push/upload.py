@@ -23,8 +23,9 @@ WRITE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Upload:
-    """A blob that is being written to the directory. End it with `commit` or `abort`. After a successful `commit`,
-    `abort` does nothing.
+    """A blob that is being written to the directory.
+
+    End it with `commit` or `abort`. After a successful `commit`, `abort` does nothing.
     """
 
     def __init__(self, files: Files, blobs: Blobs, algorithm: str) -> None:
@@ -37,8 +38,10 @@ class Upload:
         self._ended = False
 
     async def append(self, chunks: AsyncIterable[bytes]) -> None:
-        """Add bytes. A thread writes one batch while the next arrives. Raises `NoSpaceError`, after which the caller
-        must call `abort`.
+        """Add bytes.
+
+        A thread writes one batch while the next arrives. Raises `NoSpaceError`, after which the caller must call
+        `abort`.
         """
         batch: list[bytes] = []
         size = 0

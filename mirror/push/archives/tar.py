@@ -108,8 +108,9 @@ class Tar:
 
 
 class _Headers:
-    """A file wrapper that limits how many header bytes `tarfile` reads. `tarfile` keeps headers of any size in
-    memory.
+    """A file wrapper that limits how many header bytes `tarfile` reads.
+
+    `tarfile` keeps headers of any size in memory.
     """
 
     def __init__(self, file: IO[bytes] | TemporaryCopy) -> None:

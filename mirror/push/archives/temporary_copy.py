@@ -26,8 +26,9 @@ _ADVICE: Final = "load it from an uncompressed file, which needs no copy"
 
 
 class TemporaryCopy:
-    """A seekable copy of a stream, in an unnamed file of at most `bytes_max` bytes. Reading raises `ArchiveError` and
-    `OSError`.
+    """A seekable copy of a stream, in an unnamed file of at most `bytes_max` bytes.
+
+    Reading raises `ArchiveError` and `OSError`.
     """
 
     def __init__(self, stream: IO[bytes], bytes_max: int, guard: DiskGuard) -> None:
@@ -74,8 +75,9 @@ class TemporaryCopy:
         self._stream = self._file  # which is at its end
 
     def release(self, start: int, end: int) -> None:
-        """Free the disk space of a range, which then reads as zeros. This works only on Linux, on most file systems.
-        Elsewhere it does nothing.
+        """Free the disk space of a range, which then reads as zeros.
+
+        This works only on Linux, on most file systems. Elsewhere it does nothing.
         """
         start += -start % mmap.ALLOCATIONGRANULARITY
         end -= end % mmap.ALLOCATIONGRANULARITY

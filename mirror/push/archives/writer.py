@@ -40,8 +40,10 @@ class ArchiveWriter:
         self._written.add(digest)
 
     def add_image(self, name: str, descriptor: dict[str, Any], runnable: Manifest | None) -> None:
-        """List an image under `name`. `runnable` is the single-platform manifest to list in `manifest.json`, for Docker
-        versions that do not read an index.
+        """List an image under `name`.
+
+        `runnable` is the single-platform manifest to list in `manifest.json`, for Docker versions that do not read an
+        index.
         """
         tag = {} if "@" in name else {REFERENCE: name.rpartition(":")[2]}
         self._index.append(descriptor | {"annotations": {NAME: name, **tag}})
