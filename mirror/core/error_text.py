@@ -26,10 +26,11 @@ _DISCONNECTED: Final = "ServerDisconnectedError"
 
 
 def in_words(error: BaseException, *, with_file: bool = True) -> str:
-    """Return a one-line message for an exception. An unknown one yields its own text, or else its class name.
+    """Return a one-line message for an exception. For an unknown kind, that is the exception's own text or its class
+    name.
 
     The message starts with the name of the affected file, if there is one. Pass `with_file=False` if the caller already
-    names it.
+    names the file.
     """
     host, port = getattr(error, "host", None), getattr(error, "port", None)
     to = f" to {f'[{host}]' if ':' in str(host) else host}:{port}" if host and port else ""

@@ -56,7 +56,7 @@ def error_body(code: Code, message: str) -> bytes:
 
 
 class RequestError(Exception):
-    """The request itself is invalid or not allowed, so no source is tried. Nothing was changed."""
+    """The request itself is invalid or not allowed, so no source is tried."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -64,7 +64,7 @@ class RequestError(Exception):
 
 
 class SourceError(Exception):
-    """A source could not serve the request. Nothing was changed, and another source may succeed."""
+    """A source could not serve the request. Another source may succeed."""
 
 
 class NotFoundError(SourceError):
@@ -97,7 +97,7 @@ class NotYetError(UnavailableError):
 class FullError(UnavailableError):
     """All upload slots of a peer are in use, which is not a fault. `alternatives` are other members to try.
 
-    `in_pieces` means that the object is in such demand that it should be downloaded in pieces (`mirror.p2p.pieces`).
+    `in_pieces` is true if so many nodes want the object that it should be downloaded in pieces (`mirror.p2p.pieces`).
     """
 
     def __init__(self, alternatives: tuple[str, ...], *, in_pieces: bool = False) -> None:
@@ -122,10 +122,10 @@ class LeftBehindError(UnavailableError):
 
 
 class TooSlowError(UnavailableError):
-    """This agent ended a download because the peer sent too little.
+    """This agent ended a download because the peer sent too slowly.
 
-    A `hopeless` peer failed a probe, or sent less than the floor rate and gave no reason. Any other is alive, and may
-    be the best source in a moment.
+    `hopeless` is true if the peer failed a probe, or sent below the minimum rate without reporting a reason. Otherwise
+    the peer is alive, and may soon be the best source again.
     """
 
     def __init__(self, message: str, *, hopeless: bool) -> None:

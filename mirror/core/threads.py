@@ -1,8 +1,8 @@
-"""Runs blocking work in threads, with a guarantee: if the caller is told that no thread is available, the work never
-runs.
+"""Runs blocking work in threads, and guarantees that work for which `NoThreadError` was raised never runs.
 
-`asyncio.to_thread` lacks that guarantee. If Python cannot start a thread, it raises after it has queued the work, and
-another thread runs the work later. By then its file may be discarded, or its descriptor number reused.
+`asyncio.to_thread` lacks that guarantee. If Python cannot start a thread, `to_thread` raises after it has queued the
+work, and another thread runs the work later. By then the caller may have closed the file that the work uses, and the
+descriptor number may belong to another file.
 """
 
 from __future__ import annotations

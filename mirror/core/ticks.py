@@ -1,6 +1,7 @@
-"""Aligns periodic tasks to the wall clock, so that they wake up together. Waking costs more than a typical check.
+"""Aligns periodic tasks to the wall clock, so that they all run in one wake-up of the process.
 
-Gossip's heartbeats are sent, and arrive from other nodes, at the same moments.
+Waking up costs more CPU time than a typical periodic check. Gossip's heartbeats are aligned in the same way, so they
+are sent, and arrive from other nodes, at the same moments.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from gossip.protocol.ticks import next_tick
 
 
 def to_tick(period_s: float) -> float:
-    """Return the seconds until the next multiple of `period_s` on the wall clock. Just after one, that is a period."""
+    """Return the seconds until the next multiple of `period_s` on the wall clock. Just after a multiple, that is a
+    whole period.
+    """
     now = time.time()
     return next_tick(now, period_s) - now

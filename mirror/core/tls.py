@@ -1,7 +1,8 @@
-"""The one function that builds TLS contexts: for registries, peers and the Kubernetes API.
+"""Builds the TLS contexts for registries, peers and the Kubernetes API.
 
-Its contexts trust what Go trusts with the same files, on every version of Python. `ssl.create_default_context` does
-not: from 3.13 on it refuses a CA without key usage or key identifiers, and before 3.13 it accepts only a root as a CA.
+Given the same CA files, these contexts trust the same certificates as a Go program such as containerd, on every version
+of Python. `ssl.create_default_context` differs from Go in two ways. From Python 3.13 on, it refuses a CA without key
+usage or key identifiers. Before 3.13, it accepts only a root certificate as a CA.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ def tls_context(
     skip_verify: bool = False,
     server_side: bool = False,
 ) -> ssl.SSLContext:
-    """A context that requires a trusted certificate from the other side. Reads files, and raises `OSError`.
+    """Return a context that requires a trusted certificate from the other side, unless `skip_verify` is set.
 
-    `certificate` is this side's certificate and key; the key is None if both are in one file.
+    `certificate` has the paths of this side's certificate and key. The key is None if both are in one file. This
+    function reads files, and raises `OSError`.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = not (skip_verify or server_side)
@@ -36,5 +38,6 @@ def tls_context(
     for file in ca_files:
         context.load_verify_locations(file)
     if certificate is not None:
-        context.load_cert_chain(*certificate, password="")  # or OpenSSL would prompt for one at the terminal
+        # Without a password, OpenSSL would prompt at the terminal for an encrypted key.
+        context.load_cert_chain(*certificate, password="")
     return context

@@ -1,8 +1,9 @@
-"""Chooses the small objects to fetch before the runtime asks for them.
+"""Chooses the small objects to fetch before the runtime requests them.
 
-A runtime downloads a few objects at a time, and each costs a round trip to the registry. So while it downloads one, the
-agent starts transfers of the small ones that follow in the manifest. Little is wasted if the runtime stops: the agent
-looks only `AHEAD` objects ahead, and not past the large ones that will keep the runtime busy.
+A runtime downloads only a few objects at a time, and each costs a round trip to the registry. So while the runtime
+downloads one object, the agent starts transfers of the small objects that follow it in the manifest. Little is wasted
+if the runtime stops: the agent considers only the next `AHEAD` objects, and stops after `AT_A_TIME` large ones, which
+will keep the runtime busy.
 """
 
 from __future__ import annotations
@@ -20,25 +21,33 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository
 
 EARLY_BYTES_MAX: Final = 1024 * 1024
-"""The maximum size of an object that is fetched early. A larger download takes longer than the round trip that it
-saves.
+"""The maximum size of an object that is fetched early. For a larger object, the saved round trip is small compared with
+the download.
 """
 AHEAD: Final = 16
+"""How many objects after the furthest requested one are considered for an early fetch."""
 AT_A_TIME: Final = 3
 """How many objects a runtime downloads at a time."""
 IMAGES_MAX: Final = 256
+"""The maximum number of images that are tracked."""
 RUNTIMES: Final = ("containerd/", "cri-o/", "docker/")
-"""The User-Agent prefixes of clients that download what a manifest lists. Others may only inspect it."""
+"""The User-Agent prefixes of clients that download the objects that a manifest lists. Other clients may only inspect
+the manifest.
+"""
 
 
 class Image:
-    """The objects of an image, in the order in which runtimes request them. `at` is when its manifest was served."""
+    """Tracks how far a client has got with the objects of one image.
+
+    `sizes` has the size of each object, in the order in which runtimes request them. `at` is when the manifest was
+    served.
+    """
 
     def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:
         self.sizes = sizes
         self.at = at
         self._objects = list(sizes.items())
-        self._positions = {digest: place for place, digest in enumerate(sizes, 1)}
+        self._positions = {digest: position for position, digest in enumerate(sizes, 1)}
         self._reached = 0  # the position of the furthest object that was requested
         self._begun: set[Digest] = set()
 

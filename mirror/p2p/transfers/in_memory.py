@@ -22,7 +22,7 @@ Key = TypeVar("Key")
 
 
 class InMemory(Generic[Key]):
-    """Keeps each content for `seconds`."""
+    """Keeps small objects by key, each for `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -31,7 +31,9 @@ class InMemory(Generic[Key]):
         self._bytes = 0
 
     def keep(self, key: Key, content: Content) -> bool:
-        """Keep a content if it is a whole object in memory, and within the limits."""
+        """Keep `content` if its body is a whole object in memory and fits within the limits. Return whether it was
+        kept.
+        """
         size = len(content.body.data) if isinstance(content.body, MemoryBody) else 0
         if size != content.descriptor.size or not 0 < size <= IN_MEMORY_BYTES_MAX or self._bytes + size > BYTES_MAX:
             return False
@@ -47,7 +49,10 @@ class InMemory(Generic[Key]):
         return self._contents.get(key)
 
     def open(self, key: Key, request: Request) -> Content | None:
-        """Open the requested part. For every request after the first, its source is `in_flight`."""
+        """Open the requested range, or return None if the object is not here.
+
+        The metrics count the first request under the object's real source, and later ones as `in_flight`.
+        """
         content = self.find(key)
         if content is None:
             return None
@@ -57,7 +62,9 @@ class InMemory(Generic[Key]):
         return replace(content, positions=positions, body=body, source=source)
 
     def unread(self, key: Key) -> None:
-        """Count the next request as the first, because the first one did not read the object."""
+        """Make the metrics count the next request as the first one, because the first request did not read the
+        object.
+        """
         if key in self._contents:
             self._unread.add(key)
 

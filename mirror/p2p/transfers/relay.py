@@ -1,12 +1,15 @@
-"""A blob that is relayed from a holder to its only reader, and becomes a transfer only when other nodes want it.
+"""A blob that is passed from a holder to one local client without a copy. It becomes a transfer only if other nodes
+want it.
 
-A copy in the spool costs two thirds of the throughput, and usually no node follows. When one does:
+Writing a copy to the spool costs two thirds of the throughput, and usually no other node wants the blob. If one does,
+there are two cases:
 
-- A node that wants a stream needs the start of the blob, which has gone past. A transfer fetches the blob again from
-  its first byte. Otherwise the holder would send all of it twice.
-- A node that wants pieces gets the start elsewhere. The rest becomes a transfer.
+- The node wants the blob in order. It needs the first bytes, which this node has not kept. So a new transfer fetches
+  the blob again from its first byte. Otherwise the holder would have to send the whole blob twice.
+- The node wants pieces. It can get the first pieces elsewhere, so only the rest of the blob becomes a transfer.
 
-In both cases the resume loop moves the reader to the transfer (`Content.successor`).
+In both cases the local client's response continues from the transfer (`Content.successor`,
+`mirror.core.content.resuming`).
 """
 
 from __future__ import annotations
@@ -26,18 +29,21 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.transfer import Transfer
 
 RESTART_PART_MAX: Final = 1 / 3
-"""The maximum share of a blob that is fetched twice. From a half on, sharing the holder's link is faster for the
-reader.
+"""The largest share of a blob that may have been relayed when the download is restarted. That share is fetched twice.
+
+From a half on, the client would finish sooner by sharing the holder's bandwidth with the other node.
 """
 RESTART_S_MAX: Final = 5.0
-"""The maximum age of a relay that is restarted. The reader waits about as long for the transfer to catch up."""
+"""The maximum age of a relay that may be restarted. The client waits about as long for the new transfer to catch up."""
 
 
 class Relay:
-    """The body of `content`, which `source` opened for `request`. `over` is called when the relay ends.
+    """A response body that passes on the body of `content`, which `source` opened for `request`.
 
-    `file` belongs to `request.gaps`, if the request has a piece map. `share` starts a transfer of the rest into that
-    file, or returns None if the blob already has a transfer.
+    - `file` is the spool file that was reserved in case the blob arrives in pieces (`request.gaps`), or None.
+    - `share` starts a transfer that writes the rest of the blob into that file. It returns None if the blob already has
+      a transfer.
+    - `over` is called when the relay ends.
     """
 
     def __init__(
@@ -78,8 +84,9 @@ class Relay:
         self._relayed.stream.leave()
 
     async def successor(self, position: int) -> Content | None:
-        """Return the rest from the transfer or the faster source that replaces the relay, if any. Raises
-        `LeftBehindError`.
+        """Return the content from `position` on, from the transfer or the faster source that replaces this relay.
+
+        Return None if nothing replaces it. Raises `LeftBehindError` if the transfer cannot serve the rest.
         """
         gaps = self.request.gaps
         if self._file is not None and gaps is not None:
@@ -101,7 +108,7 @@ class Relay:
         return self._relayed.body.pieces()
 
     async def release(self) -> None:
-        """Leave the exchange of pieces, and free the space that was reserved for it."""
+        """Unregister the relay, stop exchanging pieces, and free the file that was reserved for them."""
         self._over(self)
         file, self._file = self._file, None
         if file is not None and self.request.gaps is not None:

@@ -1,14 +1,15 @@
-"""The runtime's own copy of a blob in flight: containerd's ingest file. It serves the bytes that have left the window.
+"""The runtime's own copy of a blob: the *ingest file* into which containerd writes a download.
 
-The file belongs to containerd, and may have bytes from another registry or an earlier pull. So a byte is served from it
-only after it was compared with the byte that this transfer delivered.
+Readers get bytes from this file after the transfer's window has dropped them. The file belongs to containerd, and may
+have bytes from another registry or an earlier pull. So a byte is served from it only after it was compared with the
+byte that this transfer downloaded.
 
-| containerd | the copy |
+| if containerd | then the copy |
 |---|---|
-| commits or deletes the file | stays readable through its descriptor |
-| starts again in a new file | continues there, and keeps the old file for the earlier bytes |
-| has other bytes | ends before them |
-| truncates the file | loses that file's bytes |
+| commits or deletes the file | stays readable through the open file descriptor |
+| starts again in a new file | continues in the new file, and keeps the old one for the earlier bytes |
+| has written different bytes | ends before those bytes |
+| truncates the file | loses all bytes of that file |
 """
 
 from __future__ import annotations
@@ -30,10 +31,13 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 COMPARE_BYTES: Final = 512 * 1024
-"""How much is compared at a time. Both sides fit into the CPU cache."""
+"""How many bytes are compared at a time. The buffers of both files fit into the CPU cache together."""
 TAIL_BYTES: Final = 4096
+"""How many of the last compared bytes are remembered, to detect that containerd has truncated the file."""
 FILES_MAX: Final = 4
-"""How many ingest files one transfer uses. A deleted file takes disk space for as long as it is open."""
+"""The maximum number of ingest files that one transfer opens. A deleted file takes disk space for as long as it is
+open.
+"""
 
 log = logging.getLogger("mirror.transfer")
 
@@ -48,7 +52,10 @@ class RuntimeStore(Protocol):
 
 
 class RuntimeCopy:
-    """`find` returns the path of the blob's newest ingest file, and may block. Closed by `aclose`."""
+    """Serves the bytes of the runtime's ingest files that match the transfer's bytes. Close it with `aclose`.
+
+    `find` returns the path of the blob's newest ingest file, and may block.
+    """
 
     def __init__(self, find: Callable[[], Path | None]) -> None:
         self.size = 0
@@ -57,7 +64,12 @@ class RuntimeCopy:
         self._files: list[_File] = []
 
     async def match(self, ours: int, start: int, stop: int, block_bytes: int) -> int:
-        """Compare whole blocks of the file `ours` with the runtime's. Returns the position up to which it has them."""
+        """Compare the bytes from `start` to `stop` in the file descriptor `ours` with the runtime's file, in whole
+        blocks.
+
+        Return the position up to which the copy can now serve them. That is `start` if they differ or have not been
+        stored yet.
+        """
         try:
             return await finished(in_thread(self._match, ours, start, stop, block_bytes))
         except OSError:
@@ -75,7 +87,7 @@ class RuntimeCopy:
         return None
 
     async def aclose(self) -> None:
-        """Close the files. That takes a while for a deleted one."""
+        """Close the files in a thread, because closing a deleted file takes a while."""
         files, self._files = self._files, []
         for file in files:
             file.discard()
@@ -99,7 +111,12 @@ class RuntimeCopy:
 
 @dataclass(slots=True)
 class _File:
-    """One ingest file. `tail` has the position and the bytes at the end of what is `matched`."""
+    """One ingest file.
+
+    - `matched` is the range of positions that were compared and found equal.
+    - `tail` is the offset and the value of the last bytes of that range.
+    - `differs` is set when the file can be used no further.
+    """
 
     descriptor: int
     matched: range = range(0)
@@ -122,8 +139,10 @@ class _File:
         return True
 
     def is_intact(self) -> bool:
-        """Check the tail for truncation. containerd only appends or empties the file, so this works even after it has
-        regrown.
+        """Return whether the file still has the bytes of `tail`, and discard it if not.
+
+        containerd only appends to the file or empties it. So this check detects a truncation even if the file has since
+        grown again with different bytes.
         """
         position, tail = self.tail
         with suppress(OSError):
@@ -133,7 +152,10 @@ class _File:
         return False
 
     def has_size(self) -> bool:
-        """Check the size for truncation while a piece is being sent. This does not read the disk."""
+        """Return whether the file is still long enough for `matched`, and discard it if not.
+
+        This check does not read the disk, so it can run while a chunk is being sent.
+        """
         stop = self.matched.stop
         with suppress(OSError):
             if 0 < stop <= os.fstat(self.descriptor).st_size:

@@ -1,7 +1,8 @@
-"""The table of transfers. The first request for a blob opens its source, and later ones share the transfer.
+"""The table of transfers. The first request for a blob opens its source, and later requests share the transfer.
 
-Only success is shared. A refusal (401, 403, 404, 429) belongs to the request that got it, and the next waiting request
-asks with its own credentials. A registry that does not answer fails all waiting requests.
+Requests that arrive while the source is being opened wait for the result. If the registry is unavailable, all of them
+fail together. A refusal (401, 403, 404, 429) applies only to the request that got it. The next waiting request then
+opens the source with its own credentials.
 """
 
 from __future__ import annotations
@@ -47,18 +48,25 @@ PENDING_S: Final = 2.0
 """
 
 PIECES_FROM_BYTES: Final = 16 * 1000 * 1000
-"""Smaller blobs are downloaded as a stream, because they have too few pieces to gain from them."""
+"""The minimum size of a blob that may be downloaded in pieces. A smaller blob would have too few pieces to gain from
+them.
+"""
 
 WINDOW_FROM_BYTES: Final = 64 * 1000 * 1000
-"""Smaller blobs stay whole in the spool if it has space. They are usually gone before the kernel writes them out."""
+"""The minimum size of a blob that gets only a window although the spool has space for all of it.
+
+The file of a smaller blob is usually deleted before the kernel writes it to disk, so keeping it whole is cheap.
+"""
 
 Key = tuple[str, "Kind", Digest]
 
 
 class Transfers:
-    """The transfers of a node. `corrupt` is called with the digest, origins and relays of a blob whose hash is wrong.
+    """All transfers of this node, by registry, kind and digest.
 
-    `pieces` says whether large blobs may come in pieces now.
+    - `corrupt` is called when a blob's hash is wrong. It gets the digest, the members from which the bytes originated,
+      and the members that relayed them.
+    - `pieces` returns whether large blobs may currently be downloaded in pieces.
     """
 
     def __init__(
@@ -88,7 +96,7 @@ class Transfers:
             await transfer.aclose()
 
     def __len__(self) -> int:
-        """How many objects can be shared now."""
+        """The number of transfers in the table. Relays and objects in memory are not counted."""
         return len(self._transfers)
 
     def __iter__(self) -> Iterator[tuple[str, Transfer]]:
@@ -102,7 +110,10 @@ class Transfers:
                 transfer.end_unread()
 
     def pieces(self, registry: str, digest: Digest) -> Pieces | None:
-        """The piece map of a blob in flight, for a peer that wants pieces. This node then downloads pieces too."""
+        """Return which pieces of a blob this node has, or None if the blob has no piece map yet.
+
+        The call also records that a peer wants pieces, which makes this node download in pieces too.
+        """
         key = registry, Kind.BLOB, digest
         transfer, relay = self._transfers.get(key), self._relays.get(key)
         gaps = transfer.gaps if transfer else relay.request.gaps if relay else None
@@ -128,14 +139,19 @@ class Transfers:
         }
 
     def ahead(self, name: str, position: int) -> float:
-        """How many bytes this node has beyond a position of `registry digest`; infinite if the blob is complete."""
+        """Return how many bytes of a blob this node has beyond `position`. `name` is the blob's `object_name`.
+
+        The result is infinite if the blob has no unfinished transfer.
+        """
         for (registry, _, digest), transfer in self._transfers.items():
             if object_name(registry, digest) == name and transfer.written < transfer.size:
                 return transfer.written - position
         return float("inf")
 
     async def join(self, request: Request, *, verified: bool = True) -> Content | None:
-        """Read from the object's transfer, if there is one; see `Transfer.open`."""
+        """Open the object from its transfer or from memory. Return None if neither can serve it; see
+        `Transfer.open`.
+        """
         key = _key(request)
         transfer = self._transfers.get(key)
         return self._small.open(key, request) if transfer is None else await transfer.open(request, verified=verified)
@@ -143,8 +159,10 @@ class Transfers:
     at_hand = released.Method("cached_objects.transfers_at_hand")
 
     async def follow(self, request: Request) -> Content | None:
-        """Join a transfer for a peer. Unlike `join`, this waits for one that is being opened, and serves unverified
-        bytes.
+        """Join a transfer for a peer.
+
+        Unlike `join`, this method waits while the source is being opened, turns a relay into a transfer if it can, and
+        does not wait for a small blob to be verified.
         """
         key = _key(request)
         while opening := self._openings.get(key):
@@ -157,10 +175,10 @@ class Transfers:
         """Replace the object's relay by a transfer that peers can follow. Returns False if the relay continues."""
         key, transfer = _key(request), None
         relay = self._relays.get(key)
-        if relay is None or key in self._transfers or key in self._openings or (again := relay.restart()) is None:
+        if relay is None or key in self._transfers or key in self._openings or (restarted := relay.restart()) is None:
             return False
         with suppress(SourceError, OSError):
-            content = await self._begin(again, relay.source, verify=False, instead_of=relay)
+            content = await self._begin(restarted, relay.source, verify=False, instead_of=relay)
             if content is not None:
                 if transfer := self._transfers.get(key):
                     relay.move_to(transfer)
@@ -168,7 +186,7 @@ class Transfers:
         return transfer is not None
 
     def unread(self, request: Request) -> None:
-        """Count the next request as the first, because the first one did not read the object."""
+        """Make the metrics count the next request as the first one; see `Transfer.unread`."""
         key = _key(request)
         if transfer := self._transfers.get(key):
             transfer.unread()
@@ -191,7 +209,7 @@ class Transfers:
         return transfer is not None and transfer.run_ahead()
 
     def waited_at(self, request: Request) -> float:
-        """See `Transfer.waited_at`. Minus infinity if the object has no transfer, and so no writer that waits."""
+        """Return `Transfer.waited_at` of the object's transfer, or minus infinity if the object has no transfer."""
         transfer = self._transfers.get(_key(request))
         return float("-inf") if transfer is None else transfer.waited_at
 
@@ -203,11 +221,14 @@ class Transfers:
         return None if content is None else content.descriptor
 
     async def open(self, request: Request, source: Source, alone: Source, *, verify: bool) -> Content:
-        """Join the object's transfer, or start one from `source`. It is hashed if it is small, or with `verify`.
+        """Join the object's transfer, or start one from `source`. Raises the errors of the sources.
 
-        A range request starts no transfer, except with `verify`. An object that cannot be a transfer is opened from
-        `alone`, or refused with `verify`. The transfer resumes by itself; the returned body does not. Raises as the
-        sources do.
+        - `alone` serves the requests that no transfer can serve. These include a range request that finds no transfer.
+        - `verify` requires a hashed transfer, whatever the object's size. Without it, only small objects are hashed.
+          With it, a range request also starts a transfer, and `UnavailableError` is raised instead of using `alone`.
+
+        If its source fails, the transfer continues from another one. If the transfer itself fails, the returned body
+        raises.
         """
         key = _key(request)
         while opening := self._openings.get(key):
@@ -218,7 +239,7 @@ class Transfers:
             return small
         transfer = self._transfers.get(key)
         if transfer is not None and verify and transfer.has_passed(request):
-            transfer = None  # its readers continue, and this request gets a new one
+            transfer = None  # The old transfer continues for its readers, and this request starts a new one.
         content: Content | None = None
         if transfer is not None and transfer.verifies >= verify:
             if transfer.paused:
@@ -244,37 +265,41 @@ class Transfers:
     async def _begin(
         self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
     ) -> Content | None:
-        """Open the whole object, and put it into the first place that applies.
+        """Open the whole object, and handle the response as the first matching row says.
 
-        | the response | goes to |
+        | the object | goes to |
         |---|---|
-        | is of a blob that the store keeps | the store's file |
+        | is a blob that the store keeps | the store's file |
         | is tiny and verified | memory |
         | comes from a holder that serves no other node, and needs no hash | a relay |
         | is large, and the runtime's file can be read | a window, usually in memory |
         | fits into the spool | a spool file |
         | is small, or the runtime's file can be read | a file or a window in memory |
-        | fits nowhere | a relay; memory if it is small; else nowhere (None) with `verify` |
+        | fits nowhere, and needs no hash | a relay |
+        | fits nowhere, and needs a hash | `_verified_in_memory`, which may return None |
+
+        `instead_of` is the relay that the new transfer replaces, if any.
         """
         key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
-        async with self._opening(request) as opening, AsyncExitStack() as unless_used:
+        async with self._opening(request) as opening, AsyncExitStack() as cleanup:
             if instead_of is not None:
                 await instead_of.release()
             replaced = self._transfers.get(key)
             if replaced is not None and not replaced.readers:
-                await replaced.aclose()  # no request will find it, and it takes space in the spool
+                # The new transfer hides the old one from all requests, so free the old one's space now.
+                await replaced.aclose()
             file, gaps = None if verify else await self._file_with_gaps(whole), None
             copy = None
             if file is not None:
-                unless_used.push_async_callback(file.abort)
+                cleanup.push_async_callback(file.abort)
                 gaps = opening.gaps = Gaps(file, whole.size or 0)
-                unless_used.push_async_callback(partial(gaps.stop, for_good=True))
+                cleanup.push_async_callback(partial(gaps.stop, for_good=True))
             content = await source.open(replace(whole, gaps=gaps))
             content.only_reader &= instead_of is None and not content.partial
             needs_hash = verify or hashed_on_its_way(whole, content.descriptor.size)
             try:
                 if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
-                    await unless_used.aclose()
+                    await cleanup.aclose()
                     file = gaps = None
                 if file is None:
                     copy = await self._runtime_copy(whole, content)
@@ -282,7 +307,7 @@ class Transfers:
             except BaseException:
                 await content.body.aclose()
                 raise
-            unless_used.pop_all()
+            cleanup.pop_all()
             if content.only_reader and gaps is not None and isinstance(file, SpoolFile):
                 return self._relay(replace(whole, gaps=gaps), source, content, file)
             if file is not None:
@@ -297,7 +322,9 @@ class Transfers:
         return await _verified_in_memory(content, request, verify=verify)
 
     def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
-        """Pass a response on without a copy. If this node is the holder's only reader, a peer's request starts a
+        """Pass a response on without keeping a copy.
+
+        If this node is the holder's only reader, register a `Relay`, which a peer's request can later turn into a
         transfer.
         """
         key = _key(request)
@@ -317,7 +344,10 @@ class Transfers:
 
     @asynccontextmanager
     async def _opening(self, request: Request) -> AsyncIterator[_Opening]:
-        """While one request opens a source, the others wait. They share its failure, unless that is a refusal."""
+        """Make other requests for the object wait while this one opens a source.
+
+        If the block raises an `UnavailableError` other than a rate limit, the requests that wait in `open` fail too.
+        """
         key = _key(request)
         opening = self._openings[key] = _Opening()
         try:
@@ -332,8 +362,10 @@ class Transfers:
             opening.over.set()
 
     async def _runtime_copy(self, request: Request, content: Content) -> RuntimeCopy | None:
-        """Find the runtime's file for a large blob. containerd creates it before its request, so only other clients
-        have none.
+        """Find the file into which the runtime stores a large blob, or return None.
+
+        containerd creates that file before it sends its request, so a missing file means that the client is another
+        program.
         """
         if (content.descriptor.size or 0) <= MEMORY_FILE_BYTES or not isinstance(self._store, RuntimeStore):
             return None
@@ -343,7 +375,9 @@ class Transfers:
     async def _file_for(
         self, request: Request, content: Content, *, needs_hash: bool, is_backed: bool
     ) -> Ingest | None:
-        """The file for an open response. None if it stays in memory, is to be relayed, or the spool is full."""
+        """Choose the file for an open response. Return None if the object stays in memory, is relayed, or fits
+        nowhere.
+        """
         size = content.descriptor.size
         if not content.positions or size is None:
             return None
@@ -358,17 +392,18 @@ class Transfers:
             return file
         in_memory = partial(self._spool.take_memory, request.digest, size, verify=needs_hash)
         file = self._spool.take(request.digest, size, verify=needs_hash)
-        # Without the runtime's copy, such a small window would slow this node down to its slowest follower.
+        # A window in memory is small. Without the runtime's copy it would slow this node down to its slowest follower.
         if file is None and (is_backed or size <= MEMORY_FILE_BYTES) and (file := in_memory()) is None:
             await self._close_finished(above_bytes=0)
             return in_memory()
         return file
 
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
-        """The file for a blob that may come in pieces; None when it comes as a stream, in a chain or a tree.
+        """Return the file for a blob that may arrive in pieces, or None if the blob must arrive in order.
 
-        This is the one place that decides whether pieces are possible. In small zones `pieces` says no: for 8 nodes
-        they take up to 18 % longer (`python -m tests.benchmark.herd_simulation --nodes 8 --pieces`).
+        Only this method decides whether pieces are possible. In small zones the `pieces` callback returns False,
+        because pieces take up to 18 % longer for 8 nodes (`python -m tests.benchmark.herd_simulation --nodes 8
+        --pieces`).
         """
         size = request.size
         if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
@@ -379,8 +414,9 @@ class Transfers:
         return self._spool.take(request.digest, size, verify=False, whole=True)
 
     async def _close_finished(self, above_bytes: int = VERIFY_FIRST_BYTES_MAX) -> None:
-        """Close finished transfers of large blobs that have no reader. The runtime has them, so they will be in the
-        store soon.
+        """Close the finished transfers that are larger than `above_bytes` and have no reader.
+
+        The runtime has received these blobs, so they will soon be in the store.
         """
         for transfer in list(self._running):
             if transfer.size > above_bytes and transfer.is_idle:
@@ -400,13 +436,16 @@ class Transfers:
         if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
             del self._transfers[key]
             givers, relays = transfer.content.givers, transfer.content.relays
-            # A relay hashes small blobs too, and knows their origins better.
+            # Do not report a small blob that another member relayed. That member hashes it too, and knows better where
+            # it came from.
             if isinstance(transfer.failure, CorruptError) and not (relays and transfer.size <= VERIFY_FIRST_BYTES_MAX):
                 self._corrupt(key[2], givers, relays)
 
 
 class Shared:
-    """A source that opens each object once for all requests. Objects that cannot be shared come from `alone`."""
+    """A source that opens each object from `source` once, for all requests. Requests that cannot share a transfer use
+    `alone`.
+    """
 
     def __init__(self, transfers: Transfers, source: Source, alone: Source) -> None:
         self._transfers = transfers
@@ -436,7 +475,7 @@ class InFlight:
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Follow a transfer. The body breaks off where the transfer does.
+        """Follow a transfer. If the transfer fails, the body fails at the same offset.
 
         Raises `NotYetError` if the transfer has no bytes after `PENDING_S`. The peer then knows that this node is
         alive, and retries.
@@ -455,7 +494,10 @@ class InFlight:
 
 
 class _Opening:
-    """A source that is being opened for the first of several requests. All of them share its `failure`."""
+    """A source that one request is opening while others wait. `over` is set when the attempt ends.
+
+    `failure` is the error message for the waiting requests, or empty if they may go on.
+    """
 
     def __init__(self) -> None:
         self.over = asyncio.Event()
@@ -464,8 +506,9 @@ class _Opening:
 
 
 async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
-    """Verify a small blob that has no file in memory. Returns None if that fails, or with `verify` if the body
-    streams.
+    """Read a small blob into memory and verify it, because no file is available for it.
+
+    Return None if reading or verifying fails. With `verify`, also return None if the body is not already in memory.
     """
     if verify and not isinstance(content.body, MemoryBody):
         await content.body.aclose()

@@ -1,16 +1,19 @@
-"""The spool: unlinked files that hold blobs while they are in flight, within one limit for all of them.
+"""The spool: unlinked files that hold blobs while they are being downloaded, within one size limit for all of them.
 
-A large blob that containerd is downloading needs only a small *window* (`mirror.p2p.transfers.spool_window`), which is
-in memory. So is a small blob when the disk has no space. Memory has its own limit, which the disk guard does not
-affect.
+Two kinds of file are kept in memory, which has its own limit and is not subject to the disk guard:
 
-All other files are on disk. Written pages count as cache, which the kernel reclaims under pressure, and a file that is
-gone within half a minute never reaches the disk. A blob that fits into a third of the free space gets all its space at
-once, because a runtime pulls three layers at a time. A larger blob starts small and grows while the spool has space to
-spare, so a node that starts late still finds its first byte. When it cannot grow, it becomes a window too.
+- the window of a large blob that containerd is storing at the same time (`mirror.p2p.transfers.spool_window`);
+- a small blob for which the disk has no space.
 
-Only whole blocks of `PUNCH_BYTES` are punched out, at multiples of it. The page cache holds files in large folios, and
-punching a part of one that sendfile has just queued sends zeros to the client.
+All other files are on disk. Their pages count as cache, which the kernel reclaims under pressure, and a file that is
+deleted within half a minute is usually never written out. A runtime pulls three layers at a time, so a blob that fits
+into a third of the free space gets all its space at once. A larger blob starts with less, and its file grows while the
+spool has space to spare, so that a node that starts late still finds the first byte. A file that cannot grow becomes a
+window.
+
+A window frees its oldest bytes by *punching a hole* (`fallocate`), which keeps the offsets of the other bytes. Holes
+start and end only at multiples of `PUNCH_BYTES`. The page cache holds files in large groups of pages (folios). If a
+hole covers a part of a folio that sendfile has just queued, the client receives zeros.
 """
 
 from __future__ import annotations
@@ -37,23 +40,31 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 FILES_MAX: Final = 256
-"""The maximum number of files in the spool. Each has two descriptors."""
+"""The maximum number of files in the spool. Each uses two file descriptors."""
 PUNCH_BYTES: Final = 8 * 1024 * 1024
+"""The unit in which a window on disk frees space."""
 WINDOW_BYTES: Final = 128 * 1024 * 1024
-"""How much of a blob a window holds at a time."""
+"""The maximum initial size of a window on disk."""
 RESERVED_BYTES: Final = 8 * 1024 * 1024
-"""Disk blocks are allocated in steps of this size. ext4 would allocate them for each page, which takes half of the CPU
-of writing. Steps of 4 to 16 MiB do equally well."""
+"""The size of the steps in which disk blocks are allocated before a write. ext4 would otherwise allocate blocks page by
+page, which takes half of the CPU time of writing. Steps of 4 to 16 MiB do equally well.
+"""
 WINDOW_BYTES_MIN: Final = 4 * PUNCH_BYTES
-"""The minimum size of a window, which is written at one end while it is read and punched at the other."""
+"""The minimum size of a window on disk. It needs several blocks, because one end is written while the other is read and
+freed.
+"""
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The maximum size of all files in memory together."""
 MEMORY_FILE_BYTES: Final = 16 * 1024 * 1024
-"""The limits for all files in memory, and for each. Further windows get half as much as the first, which still spans
-the buffers between agent and runtime."""
+"""The maximum size of one file in memory.
+
+Once this much memory is in use, a new window gets half of this size. That still covers the bytes that are buffered
+between the agent and the runtime.
+"""
 MEMORY_PUNCH_BYTES: Final = 2 * 1024 * 1024
 """`PUNCH_BYTES` for a file in memory: one huge page."""
 MEASURE_S: Final = 0.5
-"""How long a measurement of the disk's free space is used."""
+"""How long a measurement of the disk's free space stays valid."""
 
 _PUNCH_HOLE: Final = 0x02
 _KEEP_SIZE: Final = 0x01
@@ -66,7 +77,11 @@ _memfd_create = getattr(_libc, "memfd_create", None)  # portable builds of Pytho
 
 
 class Spool:
-    """At most `bytes_max` bytes in `FILES_MAX` files, which have no name in `directory`, as far as `guard` allows."""
+    """Creates spool files in `directory`, and accounts for their space.
+
+    The files on disk take at most `bytes_max` together. They take less if `guard` finds that the disk is short of
+    space, where `free_share` is the share of the disk that must stay free.
+    """
 
     def __init__(
         self, directory: Path, bytes_max: int, guard: DiskGuard | None = None, free_share: float = FREE_SHARE_MIN
@@ -87,15 +102,19 @@ class Spool:
         self._measured_at = float("-inf")
 
     async def prepare(self, size: int) -> None:
-        """Before `take` or `room_for`: measure the disk, and reclaim space if a blob of `size` bytes is short of it."""
+        """Measure the disk, and reclaim space if a blob of `size` bytes does not fit whole. Call this before `take` or
+        `room_for`.
+        """
         await self._measure()
         if self.reclaim is not None and self.room_for(size) != size:
             await self.reclaim()
 
     def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
-        """Return a file for a blob of `size` bytes, or None if the spool is full.
+        """Return a file on disk for a blob of `size` bytes, or None if the spool is full. With `verify`, the file is
+        hashed.
 
-        A `whole` file has space for all of the blob from the start. It may take half of the free space.
+        With `whole`, the file gets space for the entire blob at once, and may take half of the free space instead of a
+        third.
         """
         room = self.room_for(size)
         if room is None or (whole and room < size > self._free // 2):
@@ -103,7 +122,9 @@ class Spool:
         return self._add(SpoolFile(self, size if whole else room, digest if verify else None, size))
 
     def take_window(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """Return the smallest file for a blob that the runtime stores too, or None if disk and memory are full."""
+        """Return a small window for a blob that the runtime stores too, preferably in memory. Return None if neither
+        memory nor disk has space.
+        """
         if (file := self.take_memory(digest, size, verify=verify)) or self.room_for(WINDOW_BYTES_MIN) is None:
             return file
         return self._add(SpoolFile(self, min(size, WINDOW_BYTES_MIN), digest if verify else None, size))
@@ -119,7 +140,9 @@ class Spool:
         return self._add(SpoolFile(self, room, digest if verify else None, size, in_memory=True))
 
     def has_spare_memory(self, size: int) -> bool:
-        """Whether a blob that no client waits for may be kept in memory. Half of it is reserved for the others."""
+        """Whether a blob that no client has requested yet may be kept in memory. Half of the memory is reserved for
+        requested blobs.
+        """
         fits = size <= min(MEMORY_FILE_BYTES, self._bytes_max) and self._in_memory + size <= MEMORY_BYTES_MAX // 2
         return fits and _memfd_create is not None
 
@@ -130,7 +153,10 @@ class Spool:
         return None if len(self._files) >= FILES_MAX or room > self._free else room
 
     async def lend(self, more: int, size: int) -> bool:
-        """Grant `more` bytes to the file of a blob of `size` bytes, unless that could never be kept whole."""
+        """Grant `more` bytes to the file of a blob of `size` bytes.
+
+        Return False if the spool has no space to spare, or if the blob is too large ever to fit whole.
+        """
         if size > self._bytes_max - self._spare_bytes:
             return False
         await self._measure()
@@ -164,7 +190,9 @@ class Spool:
         return self._limit - self._used
 
     async def _measure(self) -> None:
-        """Lower the limit to what the disk guard allows. A write that fails would waste the bytes in flight."""
+        """Set the limit to what the disk guard allows. Checking first is better than a failed write, which wastes
+        downloaded bytes.
+        """
         clock = asyncio.get_running_loop().time
         async with self._measuring:
             if clock() - self._measured_at < MEASURE_S:
@@ -195,7 +223,9 @@ class Spool:
             return tempfile.TemporaryFile(dir=self._directory, buffering=0)
 
     def check(self) -> None:
-        """Warn at startup, not at the first pull, if no file can be created. This blocks."""
+        """Log a warning if no file can be created, so that the problem shows at startup and not at the first pull. This
+        blocks.
+        """
         try:
             self.make().close()
         except OSError as error:
@@ -207,9 +237,13 @@ class Spool:
 
 
 class SpoolFile:
-    """A `mirror.stores.Ingest` that no store keeps. With a `digest` it is hashed.
+    """A temporary file for one blob. It implements `mirror.stores.Ingest`, but no store keeps the result.
 
-    `room` is how many of the blob's `size` bytes it may hold at a time. The blocking work is done in threads.
+    - `size` is the size of the blob.
+    - `room` is how many bytes the file may hold at a time. If that is less than `size`, the file may become a window.
+    - `digest` is the expected digest, or None if the bytes are not hashed.
+
+    The async methods do their blocking work in threads.
     """
 
     keeps = False
@@ -244,11 +278,14 @@ class SpoolFile:
 
     @property
     def block_bytes(self) -> int:
-        """`punch` stops at multiples of this."""
+        """The unit in which `punch` frees space. Its `stop` must be a multiple of this size."""
         return MEMORY_PUNCH_BYTES if self.in_memory else PUNCH_BYTES
 
     async def grow(self) -> bool:
-        """Reserve more space, so that the first byte can stay. Returns False if the spool has none to spare."""
+        """Reserve more space, so that the file need not drop its first bytes.
+
+        Return False if the spool has none to spare, or if the file has already dropped bytes.
+        """
         more = min(PUNCH_BYTES, self.size - self.room)
         if more <= 0 or self._punched or not await self._spool.lend(more, self.size):
             return False
@@ -256,9 +293,10 @@ class SpoolFile:
         return True
 
     async def spill(self, reader: int) -> bool:
-        """Reserve more space for a window whose runtime has stopped. Returns False if the spool has none to spare.
+        """Reserve more disk space for a window, because the runtime has stopped storing the blob. Return whether that
+        worked.
 
-        A file in memory moves to disk, and so does the descriptor `reader`.
+        A file in memory is moved to disk. The file descriptor `reader` then refers to the new file.
         """
         more = WINDOW_BYTES_MIN if self.in_memory else PUNCH_BYTES
         if not await self._spool.lend(more, more):
@@ -301,7 +339,7 @@ class SpoolFile:
         return self._file.write_from(connection, wanted)
 
     def skip(self, position: int) -> None:
-        """Start at `position`, because the only reader already has the bytes before it."""
+        """Start writing at `position`, because the only reader already has the bytes before it."""
         self._file.skip(position)
         self._skipped = position
 
@@ -314,9 +352,11 @@ class SpoolFile:
         return await in_thread(self._file.put_from, connection, wanted, position)
 
     async def extend(self, stop: int) -> bool:
-        """Count the bytes up to `stop` as written."""
+        """Count the bytes up to `stop`, which were stored with `put`, as written. Return False if they cannot be read
+        for hashing.
+        """
         try:
-            if self._digest is None:  # nothing is read
+            if self._digest is None:  # Without a hash nothing is read from the file, so the call does not block.
                 self._file.extend(stop)
             else:
                 await in_thread(self._file.extend, stop)
@@ -332,7 +372,8 @@ class SpoolFile:
     async def punch(self, start: int, stop: int) -> bool:
         """Free the space of bytes that no reader needs. Returns False if this filesystem cannot."""
         assert stop % self.block_bytes == 0, "a part of a folio must not be punched"
-        # Some kernels fill a hole in memory when a late reader touches it.
+        # In memory, punch from the start of the file each time. Some kernels refill a hole when a late reader touches
+        # it.
         return await in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop)
 
     async def commit(self) -> bool:
@@ -351,7 +392,9 @@ class SpoolFile:
                 self._spool.remove(self)
 
     def _reserve(self, file: int, start: int, stop: int) -> None:
-        """Allocate disk blocks, within `room`. If that fails, the write allocates them or fails itself."""
+        """Allocate the disk blocks for a write, within `room`. A failure is ignored: the write then allocates them or
+        reports the error.
+        """
         if self.in_memory:
             return
         for block in range(start // RESERVED_BYTES, -(-stop // RESERVED_BYTES)):
@@ -361,7 +404,7 @@ class SpoolFile:
                 self._reserved |= 1 << block
 
     def _move_to_disk(self, reader: int, room: int) -> None:
-        """Copy a file in memory to disk. The descriptors keep their numbers, so pieces that are being sent stay
+        """Copy a file from memory to disk. The file descriptors keep their numbers, so chunks that are being sent stay
         valid.
         """
         with self._file.held() as file, self._spool.make() as disk:

@@ -1,15 +1,18 @@
-"""A window on a blob in flight: its file holds only the newest bytes, and older ones are punched out.
+"""A window on a blob that is being downloaded: the file holds only the newest bytes, and the space of older ones is
+freed.
 
-`BackedWindow` is the usual one. It drops the bytes that the runtime has stored, and readers find them there
-(`mirror.p2p.transfers.runtime_copy`). So the writer waits only for this node's runtime, and never for a follower.
+`BackedWindow` is the usual kind. It drops the bytes that the runtime has already stored, and readers get those bytes
+from the runtime's file (`mirror.p2p.transfers.runtime_copy`). So while the runtime keeps storing, the writer never
+waits for a follower.
 
-`Window` is for a blob that outgrows the spool and has no such copy. It drops the bytes that all readers have passed.
-The writer then waits for the slowest reader, as long as that moves at all: a node that serves several peers has less
-bandwidth for each than its own client could use. A reader that stands still while another one waits is *left behind*,
-and continues from another source. The last reader never is.
+`Window` is for a blob that outgrows the spool when the runtime's file is not available. It drops the bytes that all
+readers have passed, so the writer waits for the slowest reader. Being slow is no fault: a node that serves several
+peers has less bandwidth for each of them than its own client could use. But a reader that stands still while another
+one waits is *left behind*, and must continue from another source. A sole reader is never left behind.
 
-A reader's progress shows when its connection accepts more, about 300 kB at a time, so 150 kB/s counts as moving.
-Without zero copy it shows after each chunk (`mirror.p2p.transfers.transfer.WINDOW_PIECE_BYTES`), which takes 350 kB/s.
+A reader counts as moving each time its connection accepts more bytes, which happens about every 300 kB. So it needs
+about 150 kB/s. Without zero copy, progress is visible only after each chunk
+(`mirror.p2p.transfers.transfer.WINDOW_PIECE_BYTES`), so a reader needs 350 kB/s.
 """
 
 from __future__ import annotations
@@ -28,27 +31,37 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.spool import SpoolFile
 
 HELD_UP_S: Final = 3.0
-"""How long the slowest reader may stand still while another one waits. A higher value lets a paused client delay a
-rollout for longer. A lower one costs more requests, and a second copy if only the registry has the blob."""
+"""How long the slowest reader, or the runtime's file, may stand still while a reader waits.
+
+A higher value lets a paused client delay a rollout for longer. A lower value causes more requests, and a second
+download from the registry if no peer has the blob.
+"""
 POLL_S_MIN: Final = 0.005
+"""The shortest pause between two checks of the runtime's file while the window is full."""
 POLL_S_MAX: Final = 0.1
-"""How often a full window checks the runtime's file. The pause grows while the file does not."""
+"""The longest pause between two checks of the runtime's file. The pause increases for as long as that file does not
+grow.
+"""
 
 
 class Reader(Protocol):
     """A reader of the file."""
 
     position: int
-    """The reader no longer needs the bytes before it."""
+    """The offset of the first byte that the reader still needs."""
     moves: int
-    """Increases whenever the reader takes bytes, also within a piece."""
+    """A counter that increases whenever the reader takes bytes, even in the middle of a chunk."""
     left_behind: bool
-    """Set before its bytes are punched out, including those of the piece that it is reading."""
+    """Whether the window has stopped waiting for this reader. It is set before the reader's bytes are freed, which may
+    include the chunk being sent.
+    """
 
 
 class Window:
-    """The part of a file from `start` on, with holes before it. `changed` waits until a reader joins, moves or
-    leaves.
+    """Frees the bytes of `file` that all `readers` have passed. `start` is the offset of the first byte that is still
+    there.
+
+    `changed` waits until a reader joins, advances or leaves.
     """
 
     def __init__(self, file: SpoolFile, readers: set[Reader], changed: Callable[[], Awaitable[object]]) -> None:
@@ -60,10 +73,10 @@ class Window:
         self._changed = changed
 
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
-        """Wait until there is space for `length` bytes after those that are `written`.
+        """Wait until the file has space for `length` more bytes after position `written`.
 
-        Readers cannot get the last `held_back` of those yet. If there is no reader, this waits for one without a
-        timeout. Raises `UnavailableError` if the filesystem cannot punch holes.
+        `held_back` is how many of the written bytes readers may not get yet. If there is no reader, this method waits
+        for one without a timeout. Raises `UnavailableError` if the filesystem cannot free parts of a file.
         """
         while written + length - self.start > self._file.room:
             if not await self._file.grow():
@@ -73,7 +86,9 @@ class Window:
         """Drop the bytes that all readers have passed, or wait for a reader."""
         passed = min(written, min((reader.position for reader in self._readers), default=self.start))
         passed -= passed % block_bytes
-        await (self._drop(passed, written + length) if passed > self.start else self._step(written - held_back))
+        await (
+            self._drop(passed, written + length) if passed > self.start else self._wait_for_readers(written - held_back)
+        )
 
     async def _drop(self, stop: int, needed_to: int) -> None:
         start, self.start = self.start, stop  # no reader gets these bytes from now on
@@ -81,7 +96,7 @@ class Window:
             raise UnavailableError("the spool is full, and its filesystem cannot free parts of a file")
         self._file.shrink(needed_to - stop)
 
-    async def _step(self, readable: int) -> None:
+    async def _wait_for_readers(self, readable: int) -> None:
         """Wait for a change. Leave the slowest reader behind if it stands still while another one waits."""
         self.waited_at = asyncio.get_running_loop().time()
         if not self._holds_up(readable):
@@ -90,32 +105,35 @@ class Window:
         slowest = min(self._readers, key=lambda reader: reader.position)
         moves = slowest.moves
 
-        def stands_in_the_way() -> bool:
+        def is_blocking() -> bool:
             return slowest in self._readers and slowest.moves == moves and self._holds_up(readable)
 
         try:
             async with asyncio.timeout(HELD_UP_S):
-                while stands_in_the_way():
+                while is_blocking():
                     await self._changed()
         except TimeoutError:
-            if stands_in_the_way():
+            if is_blocking():
                 slowest.left_behind = True
                 self._readers.remove(slowest)
 
     def _holds_up(self, readable: int) -> bool:
-        """Whether a reader is at or beyond the end of what can be read, and so waits for the slowest one."""
+        """Whether some reader has read all that is readable, and so is waiting for the window to move."""
         return any(reader.position >= readable for reader in self._readers)
 
 
 class BackedWindow(Window):
-    """A window whose older bytes are in the runtime's `copy`. `descriptor` returns the one that readers use.
+    """A window whose older bytes are in the runtime's file, `copy`.
 
-    When the copy stops growing while a reader waits, the first row that applies is taken:
+    `descriptor` returns the file descriptor from which readers read the window. `has_client` returns whether a local
+    client is reading.
+
+    If the runtime's file stops growing for `HELD_UP_S` while a reader waits, the first matching row applies:
 
     | when | the window |
     |---|---|
-    | no local client reads: its pull was cancelled, or it restarts | ends the transfer, so that a follower takes over |
-    | the spool has space | grows there |
+    | no local client reads (pull cancelled, runtime restarting) | ends the transfer, so that a follower takes over |
+    | the spool has space | grows on disk |
     | otherwise | moves with its readers, like any `Window` |
     """
 
@@ -137,8 +155,10 @@ class BackedWindow(Window):
         self._stored_at = self._clock()
 
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
-        """Wait for space as `Window` does. A large write may exceed the window, which could never become empty enough
-        for it.
+        """Wait until the file has space for the next write. The arguments are those of `Window.make_room`.
+
+        This waits for at most a quarter of the window to be free, so a larger write may exceed the window. The window
+        might never become empty enough for such a write.
         """
         while written + min(length, self._file.room // 4) - self.start > self._file.room:
             if await self._follow_runtime(written, length):
@@ -152,9 +172,11 @@ class BackedWindow(Window):
                 await self._follow_readers(written, length, held_back, self._file.block_bytes)
 
     async def drain(self) -> None:
-        """Free the window of a complete blob. A slow follower may keep the transfer open for a long time."""
+        """Keep freeing the window after the blob is complete, because a slow follower may keep the transfer open for a
+        long time.
+        """
         size, self._stored_at = self._file.size, self._clock()
-        with suppress(UnavailableError, OSError):  # then it is freed when the transfer ends
+        with suppress(UnavailableError, OSError):  # After an error, the space is freed when the transfer ends.
             while size - self.start >= self._file.block_bytes and self._idle_s() < HELD_UP_S:
                 if not await self._follow_runtime(size, 0):
                     await self._pause()

@@ -1,13 +1,20 @@
-"""A transfer: one blob in flight on this node. Its writer fills a file, and any number of readers send from it.
+"""A transfer: one blob that this node is downloading. A writer fills a file, and any number of readers send from it.
 
-There is one transfer for each (registry, digest), so a registry that sends wrong bytes spoils only its own. Readers
-come and go, each at its own offset. The writer runs at most `AHEAD_BYTES_MAX` ahead of the foremost reader, and stops
-`LINGER_S` after the last one has left. Neither limit applies to a blob that the store keeps, and `run_ahead` lifts the
-first. A large blob's file holds only its newest bytes (`mirror.p2p.transfers.spool_window`).
+There is one transfer for each (registry, digest), so wrong bytes from one registry never reach the clients of another.
+A *reader* is one response, to a local client or to a peer. Readers join and leave at any time, and each has its own
+offset.
 
-A transfer is never the reason that a pull fails. When it ends early, its readers get an `UnavailableError` at that
-offset and continue from another source (`mirror.core.content.resuming`). A transfer that only lost its sources is
-*paused*: its resume loop tries again with the next request's credentials. Any other failure ends the transfer.
+Two limits bound what is downloaded for clients that have left. Neither applies to a blob that the store keeps.
+
+- The writer stays at most `AHEAD_BYTES_MAX` ahead of the reader that has got furthest. `run_ahead` lifts this limit.
+- The transfer stops `LINGER_S` after its last reader has left.
+
+The file of a large blob may be a window, which holds only the newest bytes (`mirror.p2p.transfers.spool_window`).
+
+A failed transfer must not make a pull fail. Its readers get an `UnavailableError` at the offset where it ended, and
+continue from another source (`mirror.core.content.resuming`). If the transfer failed because no source was left, it is
+*paused*: it keeps its bytes, and the next request for the blob resumes the download with that request's credentials.
+Any other failure ends the transfer.
 """
 
 from __future__ import annotations
@@ -43,48 +50,72 @@ if TYPE_CHECKING:
     from mirror.stores import Ingest
 
 LINGER_S: Final = 5.0
-"""How long a transfer without readers stays, for a client that reconnects and for nodes that are late."""
+"""How long a transfer stays open without readers. A client may reconnect in this time, or a late node may join."""
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""How far the writer runs ahead of the foremost reader. This bounds what is fetched for a client that has left. A
-reader that wants to start further ahead of the writer than this gets its own request."""
+"""How far the writer may be ahead of the reader that has got furthest. This bounds what is fetched for a client that
+has left.
+
+It also limits how far ahead of the writer a new reader may start. A request beyond that is served from another source.
+"""
 RANGES_AHEAD_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
-"""The limit that replaces `AHEAD_BYTES_MAX` for a runtime's parallel ranges, such as 20 of 64 MiB. The runtime writes
-them in order, so it loses nothing by waiting. containerd leaves the end of each range open, unlike clients that read
-only parts of a blob.
+"""How far ahead of the writer a local client's open-ended range (`bytes=N-`) may start.
+
+containerd can download a blob as parallel ranges, such as 20 of 64 MiB. It writes them in order, so it loses nothing if
+the later ranges wait for the writer. It leaves the end of each range open, which distinguishes it from clients that
+read only parts of a blob.
 """
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""How much a reader gets at a time. Its position is known after each piece."""
+"""The maximum size of a chunk that a reader gets. The reader's position is updated after each chunk."""
 CLIENT_BYTES: Final = 2 * 1024 * 1024
+"""How many bytes are collected before they are sent to a local client, because each send has a high fixed cost.
+Followers get every byte at once.
+"""
 CLIENT_S: Final = 1.0
-"""A local client gets this much at a time, or what arrived in this time, because each send costs more than its bytes.
-Followers get every byte at once."""
+"""The maximum time for which a local client's next chunk is delayed to collect `CLIENT_BYTES`."""
 FOLLOWED_S: Final = GATHER_S / 4
+"""How long incoming bytes are collected before a write while a follower is reading. It is shorter than `GATHER_S`
+because each node delays the chain by this time, and a saturated link cannot make up for the delay.
+"""
 FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Bytes that a follower waits for are collected for less time: each node delays the chain by that much, and a full link
-never catches up. For a larger blob the gain is not worth the wake-ups."""
+"""The maximum size of a blob for which `FOLLOWED_S` applies. For a larger blob, the shorter delay is not worth the
+extra wake-ups.
+"""
 HELD_BACK_BYTES: Final = 64 * 1024
-"""The end of a hashed blob, which no reader gets before the hash is known to be right."""
+"""How many bytes at the end of a hashed blob are withheld from all readers until the hash has been verified."""
 FIRST_BYTES_S: Final = 10.0
-"""How long a reader waits for the byte at its offset before it gets its own request."""
+"""How long a new reader waits for its first byte. After that, its request is served from another source."""
 QUEUED_S: Final = 2.5
-"""The wait that replaces `FIRST_BYTES_S` for a blob in pieces and for a runtime's range. The response then starts
-without that byte, because a runtime waits only 30 s for the headers. It exceeds
-`mirror.p2p.transfers.single_flight.PENDING_S`, so that a peer is told to retry.
+"""How long a new reader waits for its first byte if the blob arrives in pieces, or the request is an open-ended range.
+
+After this time the response starts without that byte, because a runtime waits only 30 s for the headers. The value must
+exceed `mirror.p2p.transfers.single_flight.PENDING_S`, so that a peer's wait times out first and the peer is told to
+retry.
 """
 VERIFIED_S: Final = 5.0
-"""How long a client waits for a small blob to be verified. A slower blob streams, or the runtime would time out and
-start again at the registry."""
+"""How long a local client waits for a small blob to arrive completely and be verified. After that the blob is streamed,
+because the runtime would otherwise time out and start again at the registry.
+"""
 WINDOW_PIECE_BYTES: Final = 1024 * 1024
-"""How much a reader in a window gets at a time. The space is free only when it has sent all of that."""
+"""The maximum size of a chunk from a window that waits for its readers. It is small because the window can free a
+chunk's space only after the reader has sent the whole chunk.
+"""
 
 log = logging.getLogger("mirror.transfer")
 
 
 class Transfer:
-    """One blob in flight: `content` is written to `file`. With `gaps`, pieces may fill the file in any order.
+    """One blob that is being downloaded into a file, and the readers of that file.
 
-    `changed` is called when the writer ends or starts again, when the transfer stops being `joinable`, and when it is
-    `closed`. With the runtime's `copy`, a window loses no bytes. `rounds` is ignored; earlier releases pass it.
+    - `content` is the open response that supplies the bytes.
+    - `file` receives the bytes. It belongs to the spool or to the store.
+    - `changed` is called when the writer ends or restarts, when the transfer starts to close, and when it has closed.
+    - `gaps` is the *piece map*, which records the pieces that the file has. With it, pieces may arrive in any order.
+    - `rounds` is ignored. It exists because code written for earlier releases passes it.
+    - `copy` is the file into which the runtime stores the same blob. Readers find bytes there that have left the
+      window.
+
+    The attribute `descriptor` is the file descriptor from which readers send, or -1 before the first write. The OCI
+    descriptor is `content.descriptor`.
     """
 
     def __init__(
@@ -107,7 +138,7 @@ class Transfer:
         self._next_label = content.source  # the metrics label for the first request; later ones count as `in_flight`
         self._file = file
         self._verified = not file.verifies
-        self._begins_at = self._foremost = file.written
+        self._begins_at = self._furthest_read = file.written
         self._readers: set[Reader] = set()
         self._was_read = False
         self.gaps = gaps
@@ -124,21 +155,25 @@ class Transfer:
                 )
         self._copy = copy
         self.is_backed = copy is not None
-        self._keeps_all = self.is_backed or self._window is None  # so no reader holds back the writer
+        # If all bytes stay available, the writer never has to wait for the slowest reader.
+        self._keeps_all = self.is_backed or self._window is None
         self._waited_at = float("-inf")
         assert gaps is None or self._window is None, "pieces come anywhere in the file"
         self.piece_bytes_max = PIECE_BYTES_MAX if self._keeps_all else WINDOW_PIECE_BYTES
         self._changed = changed
-        self._lingering: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._feeding = asyncio.create_task(self._feed())
+        self._writer_task = asyncio.create_task(self._run_writer())
         self._linger()
 
     async def open(self, request: Request, *, verified: bool) -> Content | None:
-        """Open the requested range when its first bytes have arrived. Returns None if another source would be faster.
+        """Open the requested range, and wait for its first bytes. Return None if the caller should use another source.
 
-        With `verified`, a small blob opens only when it is complete and its hash is right. After `VERIFIED_S` it
-        streams instead, and only its end is held back.
+        That is the case if the transfer has failed, has dropped the first requested byte, or is too far from that byte.
+
+        `verified` is true for a local client, and false for a peer. For a local client, a small blob opens only when it
+        is complete and its hash is right. If that takes longer than `VERIFIED_S`, the blob is streamed, and only its
+        last `HELD_BACK_BYTES` wait for the hash.
         """
         positions = request.range.resolve(self.size) if request.range else range(self.size)
         content = self.content
@@ -148,8 +183,8 @@ class Transfer:
             in_piece = self._open_in_piece(positions)
             if in_piece is not None:
                 return in_piece
-        queues = verified and positions.start > 0 and request.range == ByteRange.starting_at(positions.start)
-        ahead_max = RANGES_AHEAD_BYTES_MAX if queues else AHEAD_BYTES_MAX
+        is_open_ended = verified and positions.start > 0 and request.range == ByteRange.starting_at(positions.start)
+        ahead_max = RANGES_AHEAD_BYTES_MAX if is_open_ended else AHEAD_BYTES_MAX
         if not self.joinable or self._has_dropped(positions.start) or positions.start > self.written + ahead_max:
             return None
         body = TransferBody(self, positions, gathers=verified and self._keeps_all)
@@ -158,7 +193,7 @@ class Transfer:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(VERIFIED_S):
                         await self.reach(self.size - 1)
-            await self._reach_start_in_time(positions.start, queues=queues)
+            await self._reach_start_in_time(positions.start, is_open_ended=is_open_ended)
         except BaseException as error:
             await body.aclose()
             if isinstance(error, TimeoutError | UnavailableError):
@@ -168,15 +203,20 @@ class Transfer:
         return replace(content, positions=positions, body=body, source=source)
 
     def take_over(self, positions: range) -> Body:
-        """Continue a response that began elsewhere, however far ahead it is. Raises `LeftBehindError` if the bytes are
-        gone.
+        """Return a body that continues a local client's response, which began at another source.
+
+        Unlike in `open`, `positions` may start any distance ahead of the writer. Raises `LeftBehindError` if the
+        transfer has ended or has dropped the first of these bytes.
         """
         if not self.joinable or self._has_dropped(positions.start):
             raise LeftBehindError("the transfer that had the rest is gone")
         return TransferBody(self, positions, gathers=self._keeps_all)
 
     def _open_in_piece(self, positions: range) -> Content | None:
-        """Open a range within one piece that has begun to arrive, also behind a gap."""
+        """Open a range that lies within one piece, even if earlier pieces are missing.
+
+        Return None if the range spans several pieces, or if its first byte is not in the file.
+        """
         gaps = self.gaps
         if gaps is None or not self._start <= positions.start < gaps.has(positions.start):
             return None
@@ -188,13 +228,17 @@ class Transfer:
         origins, body = list(gaps.givers.get(piece, self.content.givers)), _PieceBody(self, gaps, positions)
         return replace(self.content, positions=positions, body=body, source="in_flight", givers=origins)
 
-    async def _reach_start_in_time(self, position: int, *, queues: bool) -> None:
-        """Wait for a reader's first byte. Raises `TimeoutError`, unless it `queues` or pieces are arriving."""
+    async def _reach_start_in_time(self, position: int, *, is_open_ended: bool) -> None:
+        """Wait for a new reader's first byte, and raise `TimeoutError` after `FIRST_BYTES_S`.
+
+        For an open-ended range, or a blob that arrives in pieces, wait at most `QUEUED_S` and then return without an
+        error.
+        """
         try:
-            async with asyncio.timeout(QUEUED_S if queues or self._comes_in_pieces() else FIRST_BYTES_S):
+            async with asyncio.timeout(QUEUED_S if is_open_ended or self._comes_in_pieces() else FIRST_BYTES_S):
                 await self.reach(position)
         except TimeoutError:
-            if not (queues or self._comes_in_pieces()):
+            if not (is_open_ended or self._comes_in_pieces()):
                 raise
 
     def _comes_in_pieces(self) -> bool:
@@ -208,7 +252,9 @@ class Transfer:
         return position < self._start and not (self._copy and self._copy.has(position))
 
     async def piece(self, reader: Reader, stop: int) -> FilePiece:
-        """Return a reader's next bytes, at most up to `stop`. Raises `LeftBehindError` if they have been dropped."""
+        """Return a reader's next chunk, which ends at `stop` or earlier. Raises `LeftBehindError` if its bytes are
+        gone.
+        """
         start = reader.position
         stop = min(stop, self.readable, start + self.piece_bytes_max)
         if start >= self._start and not reader.left_behind:
@@ -221,7 +267,8 @@ class Transfer:
         return piece
 
     def _is_kept(self, reader: Reader, position: int) -> bool:
-        reader.moves += 1  # the consumer calls this before it takes more of a piece
+        # The sender calls this method before each further part of a chunk, so the call shows that the reader is moving.
+        reader.moves += 1
         return not reader.left_behind and position >= self._start
 
     @property
@@ -246,8 +293,10 @@ class Transfer:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the transfer is finished: a reader has received its last byte, and no reader is left."""
-        return self._was_read and not self._readers and self._feeding.done()
+        """Whether the transfer has done its job: the writer has ended, a reader got the last byte, and all readers have
+        left.
+        """
+        return self._was_read and not self._readers and self._writer_task.done()
 
     @property
     def paused(self) -> bool:
@@ -256,18 +305,19 @@ class Transfer:
 
     @property
     def written(self) -> int:
-        """How many bytes the file has before its first gap."""
+        """How many bytes have arrived without a gap, counted from the start of the blob."""
         return self._file.written
 
     def go_on(self, content: Content) -> None:
-        """Start a new writer on a paused transfer. The body of `content` continues at `written`."""
+        """Resume a paused transfer with a new writer. The body of `content` must continue at position `written`."""
         assert self.paused
-        if content is not self.content:  # readers share these lists
+        # The readers refer to the old lists of uploaders and relays, so keep those lists and extend them.
+        if content is not self.content:
             self.content.givers += content.givers
             self.content.relays += content.relays
             content.givers, content.relays = self.content.givers, self.content.relays
         self.content, self.failure = content, None
-        self._feeding = asyncio.create_task(self._feed())
+        self._writer_task = asyncio.create_task(self._run_writer())
         self._changed(self)
 
     @property
@@ -290,7 +340,7 @@ class Transfer:
                 self._waiting.pop(arrived.set, None)
 
     def tell_of(self, position: int, tell: Callable[[], None]) -> None:
-        """Call a function once, when the byte at `position` can be read, or the transfer has failed."""
+        """Call `tell` once, when the byte at `position` can be read or the transfer has failed."""
         self._waiting[tell] = position
 
     def _wake_readers(self) -> None:
@@ -300,28 +350,33 @@ class Transfer:
                 wake()
 
     def unread(self) -> None:
-        """Count the next request as the first, because the first one did not read the blob."""
+        """Make the metrics count the next request as the first one, because the first request did not read the blob.
+
+        The first request is counted under the blob's real source, and later ones as `in_flight`.
+        """
         self._next_label = self.content.source
 
     def run_ahead(self) -> bool:
-        """Fetch the whole blob, however far behind its readers are. False if the file has no space for that."""
+        """Let the writer fetch the whole blob without waiting for readers. Return False if the file is only a
+        window.
+        """
         if self._window is not None:
             return False
-        self._foremost = self.size
+        self._furthest_read = self.size
         self._readers_changed.notify()
         return True
 
     def join(self, reader: Reader) -> None:
         """Add a reader."""
         self._readers.add(reader)
-        if self._lingering is not None:
-            self._lingering.cancel()
-            self._lingering = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         self.progressed(reader)
 
     def progressed(self, reader: Reader) -> None:
         """Record that a reader has advanced."""
-        self._foremost = max(self._foremost, reader.position)
+        self._furthest_read = max(self._furthest_read, reader.position)
         self._readers_changed.notify()
 
     def leave(self, reader: Reader) -> None:
@@ -342,7 +397,7 @@ class Transfer:
         assert self._copy or all(reader.position >= self._start for reader in self._readers)
 
     def end_unread(self) -> None:
-        """Stop fetching at once if there is no reader, without waiting for one to come back."""
+        """Stop the transfer at once if it has no reader, instead of waiting `LINGER_S` for one."""
         if not self._readers:
             self._stop()
 
@@ -358,22 +413,22 @@ class Transfer:
             self._changed(self)
 
     def _linger(self) -> None:
-        if self._lingering is None:
-            self._lingering = asyncio.get_running_loop().call_later(
+        if self._linger_timer is None:
+            self._linger_timer = asyncio.get_running_loop().call_later(
                 0 if self.failure and not self.paused else LINGER_S, self._stop_lingering
             )
 
     def _stop_lingering(self) -> None:
-        self._lingering = None
-        wanted_by_store = self._file.keeps and not self._feeding.done()
+        self._linger_timer = None
+        wanted_by_store = self._file.keeps and not self._writer_task.done()
         if not self._readers and not wanted_by_store:
             self._stop()
 
     async def _close(self) -> None:
-        if self._lingering is not None:
-            self._lingering.cancel()
-        self._feeding.cancel()
-        await asyncio.wait([self._feeding])
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        self._writer_task.cancel()
+        await asyncio.wait([self._writer_task])
         await self.content.body.aclose()  # the writer may not have started
         if self.gaps is not None:
             await self.gaps.stop(for_good=True)
@@ -385,7 +440,7 @@ class Transfer:
         self.closed = True
         self._changed(self)
 
-    async def _feed(self) -> None:
+    async def _run_writer(self) -> None:
         try:
             await Writer(self.content, self._file, self).run()
             await self._file.commit()
@@ -402,7 +457,8 @@ class Transfer:
         finally:
             if not self._verified or self.written < self.size:
                 self.failure = self.failure or UnavailableError("the transfer was cancelled")
-            self._changed(self)  # before a reader sees the failure, and its client retries
+            # Report the failure before any reader sees it, so that a client's retry does not find this transfer.
+            self._changed(self)
             self._wake_readers()
             if self.gaps is not None:
                 self.gaps.ring()
@@ -413,7 +469,7 @@ class Transfer:
 
     async def wait_for_space(self, length: int) -> None:
         """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
-        while self.written - self._foremost > AHEAD_BYTES_MAX and not self._file.keeps:
+        while self.written - self._furthest_read > AHEAD_BYTES_MAX and not self._file.keeps:
             await self._readers_changed.wait()
             self._waited_at = asyncio.get_running_loop().time()
         if self._window is not None:
@@ -423,23 +479,27 @@ class Transfer:
         return any(isinstance(reader, TransferBody) and reader.gathers for reader in self._readers)
 
     def gather_s(self) -> float:
-        """Return how long bytes may collect before they are written. That is shorter while another node follows."""
+        """Return how long bytes may collect in the connection before they are written. A peer that follows a small blob
+        shortens this time.
+        """
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
         return FOLLOWED_S if is_followed and self.size <= FOLLOWED_BYTES_MAX else GATHER_S
 
     def grown(self) -> None:
-        """Wake the readers."""
+        """Record that the writer has added bytes to the file, and wake the readers that wait for them."""
         if self.descriptor < 0:
             self.descriptor = self._file.reader()
         if self.gaps is not None and self.gaps.in_order:
             self.gaps.written(self.written)
-        # Wake them in the next iteration of the loop. A thread is then already moving the next bytes, while the readers
-        # keep the loop busy for milliseconds.
+        # Wake the readers only in the next iteration of the event loop. They keep the loop busy for milliseconds, and
+        # this order lets the writer first hand the next bytes to a thread.
         asyncio.get_running_loop().call_soon(self._wake_readers)
 
 
 class _ReaderBody:
-    """A reader of a transfer; see `mirror.p2p.transfers.spool_window.Reader`."""
+    """The base of the response bodies that read from a transfer. It implements
+    `mirror.p2p.transfers.spool_window.Reader`.
+    """
 
     def __init__(self, transfer: Transfer, positions: range) -> None:
         self._transfer = transfer
@@ -458,8 +518,10 @@ class _ReaderBody:
 
 
 class TransferBody(_ReaderBody):
-    """The bytes from a position on, in order. A reader that `gathers` is a local client, and gets many bytes at
-    a time.
+    """A response body that reads `positions` from a transfer, in order.
+
+    `gathers` is set for a local client. Such a reader waits until `CLIENT_BYTES` have collected, and sends them
+    together.
     """
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
@@ -468,12 +530,15 @@ class TransferBody(_ReaderBody):
         self.gathers = gathers
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the bytes as the file grows. Raises `UnavailableError` if it ends early, and `LeftBehindError` in a
-        hole.
+        """Yield chunks as the file grows.
+
+        Raises `UnavailableError` if the transfer ends early, and `LeftBehindError` if the window has dropped the next
+        bytes.
         """
         transfer = self._transfer
         if transfer.readable <= self.position:
-            yield b""  # lets the headers go out, for which a runtime has a shorter timeout
+            # An empty chunk sends the headers now. A runtime's timeout for the headers is shorter than for the body.
+            yield b""
         while self.position < self._stop:
             if self.gathers and self.position > self._start:
                 with suppress(TimeoutError, UnavailableError):
@@ -484,12 +549,16 @@ class TransferBody(_ReaderBody):
             yield piece
             self.position = piece.start + piece.sent
             transfer.progressed(self)
-            if piece.sent < piece.length and piece.is_kept():  # otherwise the window has moved on
+            # A short send is no error if the window dropped the bytes meanwhile.
+            if piece.sent < piece.length and piece.is_kept():
                 raise UnavailableError(f"the spool cannot be read: {piece.failure}")
 
 
 class _PieceBody(_ReaderBody):
-    """A part of a piece, for a node that lacks it. A file with a piece map is never a window."""
+    """A response body that sends a range within one piece to a peer.
+
+    Its bytes are never dropped, because a file with a piece map is never a window.
+    """
 
     def __init__(self, transfer: Transfer, gaps: Gaps, positions: range) -> None:
         super().__init__(transfer, positions)

@@ -1,13 +1,15 @@
-"""The writer of a transfer: it fills the file from a body, as fast as the readers allow.
+"""The writer of a transfer: it fills the file from a response body, as fast as the readers allow.
 
-The body is a resume loop (`mirror.core.content.resuming`), so the writer never sees a change of source. It handles what
-any source can send:
+The body switches to another source by itself when one fails (`mirror.core.content.resuming`), so the writer never sees
+a change of source. The body yields three kinds of chunk:
 
-| piece | from | the writer |
+| chunk | from | the writer |
 |---|---|---|
 | bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
-| `SocketPiece` | a peer | splices them into the file |
-| `GapsPiece` | many peers (`mirror.p2p.pieces.downloader`) | follows the first gap, while others write the pieces |
+| `SocketPiece` | a peer | splices the bytes from the connection into the file |
+| `GapsPiece` | many peers | counts the bytes up to the first missing piece as written |
+
+In the last case `mirror.p2p.pieces.downloader` writes the pieces into the file.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
 """The maximum number of bytes that wait in memory for the disk."""
 END_S: Final = 1.0
-"""How long a source may take to end after its last byte."""
+"""How long the writer waits for the body to end after its last byte."""
 
 
 class Readers(Protocol):
@@ -78,7 +80,8 @@ class Writer:
                     raise reading.exception() or UnavailableError("the source ended early")
                 else:
                     await self._changed.wait()
-            await asyncio.wait([reading], timeout=END_S)  # so the source learns that all of it was taken
+            # Let the body end normally, so that its source records a complete download.
+            await asyncio.wait([reading], timeout=END_S)
         finally:
             reading.cancel()
             await finished(self._close(reading))
@@ -88,7 +91,7 @@ class Writer:
         await self._content.body.aclose()
 
     async def _read(self) -> None:
-        """Queue the body's pieces. After a piece that is not in memory, wait until the writer has taken it."""
+        """Queue the body's chunks. After a chunk from a socket or a piece map, wait until the writer has handled it."""
         gaps = self._readers.gaps
         async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
@@ -124,7 +127,9 @@ class Writer:
         self._readers.grown()
 
     async def _follow(self, piece: GapsPiece) -> None:
-        """Count the pieces that are in the file as written, up to the first gap."""
+        """As pieces arrive in the file, count the bytes up to the first gap as written, and record which members sent
+        them.
+        """
         start, gaps = self._file.written, piece.gaps
         while piece.sent < piece.length:
             stop = min(gaps.reached, start + piece.length)
@@ -141,7 +146,11 @@ class Writer:
                 await gaps.changed()
 
     async def _splice(self, piece: SocketPiece) -> None:
-        """Move bytes from a connection into the file without reading them. This ends early as `read_piece` does."""
+        """Move bytes from a connection into the file without copying them through Python.
+
+        If the connection fails, set `piece.failure` and return early. Raises `UnavailableError` if the file cannot be
+        written.
+        """
         length = wanted = 0
         while piece.sent < piece.length:
             is_fast = 0 < length == wanted
