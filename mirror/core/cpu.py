@@ -4,6 +4,8 @@ The container runtime runs outside the pods' control groups. So when pods use up
 its share, while the agent gets only what it requested. A machine that is simply overloaded slows both alike, and does
 not count as a shortage here.
 
+The agent is *limited* if its control group would slow a download, and *short* of CPU if that is happening now.
+
 | the agent's control group has | the agent is *limited* | it is *short* of CPU |
 |---|---|---|
 | a quota below `CORES_MIN` | always | while it uses up that quota |
@@ -26,19 +28,25 @@ from mirror.core.ticks import to_tick
 
 POLL_INTERVAL_S: Final = 0.5
 POLLS_MIN: Final = 2
-"""The number of intervals in a row that make a shortage."""
+"""How many polls in a row must find too little CPU before the agent counts as short of it."""
 CORES_MIN: Final = 0.5
-"""With this much CPU an agent downloads about as fast as a runtime."""
+"""The number of cores that an agent needs to download about as fast as a runtime."""
 QUOTA_USED_MIN: Final = 0.8
+"""The share of its quota from which the agent counts as using up that quota."""
 WAITING_SHARE_MIN: Final = 0.5
+"""The share of an interval that a limited agent must spend waiting for a core to count as short of CPU."""
 WAIT_FACTOR: Final = 2.0
+"""An agent with a low weight is limited if it recently waited this many times as long as it ran."""
 WAITED_S_MIN: Final = 0.01
-"""An agent is limited if it recently waited for `WAIT_FACTOR` times as long as it ran, and at least this long."""
+"""The minimum recent waiting time for an agent with a low weight to count as limited."""
 DECAY: Final = 0.9
-"""The weight that earlier intervals keep at each poll. They fade within about five seconds."""
+"""The factor by which the earlier running and waiting times are multiplied at each poll. They fade within about five
+seconds.
+"""
 IDLE_CORES: Final = 0.01
+"""The CPU use, in cores, below which the agent counts as idle."""
 LIMITS_S: Final = 10.0
-"""An agent that uses less than `IDLE_CORES` reads its limits only this often."""
+"""How often an idle agent rereads the limits of its control group. A busy agent reads them at each poll."""
 REPORTED_S: Final = 600.0
 """How long `doctor` reports a shortage, and the minimum time between two warnings in the log."""
 
@@ -55,7 +63,13 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Totals at time `at`: the CPU time of the process, and how long the event loop ran and waited for a core."""
+    """A measurement of CPU use. The durations are totals, in seconds.
+
+    - `at` is the time of the measurement, by the monotonic clock.
+    - `process_s` is the CPU time of the whole process.
+    - `ran_s` is how long the event loop's thread has run.
+    - `waited_s` is how long that thread has waited for a core.
+    """
 
     at: float
     process_s: float
@@ -64,7 +78,7 @@ class Usage:
 
 
 class CpuWatch:
-    """Reports whether the agent `is_limited` and whether it `is_short` of CPU. Both are false unless `run` runs."""
+    """Tracks whether the agent is limited (`is_limited`) or short of CPU (`is_short`). `run` keeps both up to date."""
 
     def __init__(self) -> None:
         self.is_limited = False
@@ -146,7 +160,9 @@ def read_limits(root: Path = Path("/sys/fs/cgroup"), memberships: Path = Path("/
 
 
 def _find_group(mount: str, path: str) -> str:
-    """A container may have only its own group mounted, while `path` is still the host's."""
+    """Return the directory of a control group. A container may have only its own group mounted, although `path` is the
+    host's.
+    """
     group = f"{mount}/{path}"
     return group if os.path.isdir(group) else mount  # noqa: PTH112
 

@@ -1,11 +1,12 @@
 """The disk guard: how much the agent may write without harming the node.
 
 A kubelet evicts pods when its disk is short of space or inodes, and it cannot delete what the agent wrote. So every
-writer asks the guard first, and the guard keeps `disk_free_min` free. The default fits a kubelet's default thresholds.
-Without a kubelet that default is capped, so that a large disk that is 90 % full stays usable.
+writer asks the guard first, and the guard keeps the amount in the setting `disk_free_min` free. The default is a share
+of the disk, slightly above a kubelet's default thresholds. Without a kubelet the default is at most
+`FREE_BYTES_WITHOUT_KUBELET`, so that a large disk that is 90 % full stays usable.
 
-Measuring a directory calls `statvfs`, which can block. Code on the event loop runs `Disk.of` in a thread and passes
-the result in place of the directory.
+Measuring a directory calls `statvfs`, which can block. So code on the event loop runs `Disk.of` in a thread, and passes
+the resulting `Disk` to the guard instead of the directory.
 """
 
 from __future__ import annotations
@@ -22,12 +23,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 FREE_SHARE_MIN: Final = 0.17
+"""The share of a disk that stays free by default. It is two points above the kubelet's hard eviction threshold
+`imagefs.available<15%`.
+"""
 FREE_INODE_SHARE_MIN: Final = 0.07
-"""Two points above the kubelet's hard eviction thresholds, `imagefs.available<15%` and `nodefs.inodesFree<5%`."""
+"""The share of inodes that stays free. It is two points above the kubelet's threshold `nodefs.inodesFree<5%`."""
 FREE_BYTES_WITHOUT_KUBELET: Final = 2_000_000_000
+"""The most space that stays free by default on a machine without a kubelet."""
 FREE_INODES_WITHOUT_KUBELET: Final = 100_000
 UNLIMITED: Final = 2**62
-"""The free space of a file system that reports no size, as btrfs does for inodes."""
+"""The value that stands for free space or inodes if a file system reports no total, as btrfs does for inodes."""
 KUBELET_SOCKET: Final = Path("/var/lib/kubelet/device-plugins/kubelet.sock")
 """Every kubelet creates this socket, whatever its root directory is."""
 _MB: Final = 1_000_000
@@ -36,7 +41,8 @@ _MB: Final = 1_000_000
 class DiskGuard:
     """Decides whether a write fits.
 
-    `free_min` is the setting `disk_free_min`. `kubelet` says whether this machine has one; None finds out at each call.
+    `free_min` is the setting `disk_free_min`. `kubelet` says whether this machine has a kubelet. If it is None, the
+    guard checks that at each call.
     """
 
     def __init__(self, free_min: FreeMin = "auto", *, kubelet: bool | None = None) -> None:
@@ -79,9 +85,9 @@ class DiskGuard:
     def reserve(
         self, directory: Path | Disk, size: int, files: int = 1, written: Callable[[], int] = lambda: 0
     ) -> Iterator[None]:
-        """Like `check`, and other writers cannot have that space until the block ends.
+        """Check as `check` does, and then keep other writers from using that space until the `with` block ends.
 
-        `written` returns how many of the bytes are on the disk by now, so that they do not count twice.
+        `written` returns how many of the bytes are already on the disk, so that they are not counted twice.
         """
         disk = _measured(directory)
         reservation = disk.device, lambda: Space(max(0, size - written()), files)
@@ -109,7 +115,7 @@ class DiskGuard:
 
 
 class NoSpaceError(OSError):
-    """The guard refused a write, and nothing was written. The text is short enough to be gossiped as a reason."""
+    """The guard refused a write. The message is short enough to be sent to other nodes by gossip."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(errno.ENOSPC, reason)
@@ -144,7 +150,9 @@ FreeMin = int | Share | Literal["auto"]
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """A file system at one moment. As for a kubelet, the space that is reserved for root counts as used."""
+    """The size and free space of a file system at one moment. Space reserved for root counts as used, as it does for a
+    kubelet.
+    """
 
     device: int
     total: Space

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The specification's recommended limit; a larger manifest is refused wherever it comes from."""
+"""The maximum size of a manifest from any source. It is the limit that the specification recommends."""
 
 SMALL_BYTES_MAX: Final = 64 * 1024
 """Objects up to this size, mostly manifests and configurations, are sent inside a coordinator's response."""
@@ -51,7 +51,7 @@ _REGISTRY = re.compile(rf"(?:{_LABEL}(?:\.{_LABEL})*|\[[0-9a-fA-F:.]{{2,45}}\])(
 
 
 class InvalidReferenceError(ValueError):
-    """A name, tag, digest or registry does not match the grammar. Nothing was changed."""
+    """A name, tag, digest or registry does not match the grammar."""
 
 
 class InvalidDigestError(InvalidReferenceError):
@@ -148,7 +148,7 @@ class Repository:
 def parse_registry(text: str) -> str:
     """Read `host`, `host:port`, `[ipv6]` or `[ipv6]:port`; the result is in lower case.
 
-    `index.docker.io` is `docker.io`, as everywhere since Docker.
+    `index.docker.io` is normalized to `docker.io`, as Docker does.
     """
     if len(text) > NAME_CHARACTERS_MAX or not _REGISTRY.fullmatch(text):
         raise InvalidReferenceError("a registry is a host name or an address with an optional port")
@@ -252,7 +252,9 @@ class ByteRange:
         return cls(first=offset)
 
     def resolve(self, size: int) -> range:
-        """Return the positions that the range selects in an object of `size` bytes. Empty means status 416."""
+        """Return the positions that the range selects in an object of `size` bytes. An empty result calls for status
+        416.
+        """
         if self.suffix is not None:
             return range(max(0, size - self.suffix), size)
         return range(self.first, size if self.last is None else min(self.last + 1, size))
@@ -275,7 +277,9 @@ def is_manifest_type(text: str) -> bool:
 
 
 def check_json_size(data: bytes) -> bytes:
-    """Return a document unparsed, or raise ValueError if it may have more than `JSON_VALUES_MAX` values."""
+    """Return `data` unchanged, or raise ValueError if it may have more than `JSON_VALUES_MAX` values. This does not
+    parse it.
+    """
     if len(data) > JSON_VALUES_MAX and sum(map(data.count, b",[{")) > JSON_VALUES_MAX:
         raise ValueError(f"it has more than {JSON_VALUES_MAX:,} JSON values")
     return data

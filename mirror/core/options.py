@@ -22,17 +22,23 @@ if TYPE_CHECKING:
 IMAGES_MAX: Final = 100
 """How many images can be named in one setting."""
 ROUTER_PORT: Final = 29993
-"""The default port for gossip requests, and so that of a seed without a port."""
+"""The default port for gossip requests. It is also used for a seed (the address of another agent) that names no
+port.
+"""
 QUOTED_CHARACTERS_MAX: Final = 100
 _HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
 
 
 class Default(int):
-    """The default of a numeric setting whose meaning changes when the operator sets it, even to the same number."""
+    """Marks a number as a setting's default, so that code can distinguish it from the same number set by the
+    operator.
+    """
 
 
 def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSING, factory: Any = MISSING) -> Any:
-    """A field of `Settings` that reads its text with `parse` (which raises ValueError saying what is allowed)."""
+    """Return a dataclass field for `Settings`. `parse` converts the setting's text, or raises a ValueError that says
+    what is allowed.
+    """
     metadata = {"parse": parse, "help": help_text}
     if factory is not MISSING:
         return field(default_factory=factory, metadata=metadata)
@@ -163,7 +169,8 @@ def read_free_min(text: str) -> FreeMin:
         return "auto"
     with suppress(ValueError):
         amount = read_size_or_share(text)
-        if isinstance(amount, Share) or not 0 < amount <= 100:  # `12` has lost its unit, and would turn the guard off
+        # A tiny size such as `12` probably lacks its unit, and would in effect turn the disk guard off.
+        if isinstance(amount, Share) or not 0 < amount <= 100:
             return amount
     raise ValueError("a share of the disk such as 12%, a size such as 5G, or auto")
 
@@ -240,7 +247,9 @@ class Choice:
 
 
 LEASE_SEED: Final = "lease:"
+"""The prefix of a seed that names a Kubernetes Lease."""
 PAGE_SEEDS: Final = ("http://", "https://")
+"""The prefixes of a seed that is a URL."""
 
 
 class SettingsError(Exception):

@@ -1,13 +1,20 @@
-"""The parts that a body consists of. Each consumer moves them in the most efficient way that it supports.
+"""The chunks that a response body yields. Each consumer moves them in the most efficient way that it supports.
 
-These parts are called `Piece` in the code, but are unrelated to the pieces that peers exchange (`piece_state`). A part
-is bytes in memory, a range of a file, bytes that will arrive on a connection, or bytes that arrive in the consumer's
-own file (only with `Request.gaps`). The zero-copy server moves files and connections without reading them
-(`mirror.core.http_server.zero_copy`). Other consumers use `read_piece`.
+There are four kinds of chunk:
 
-The consumer sets `sent` to the number of bytes that it has moved, and then requests the next part. The body's generator
-then sees whether its source broke off (`sent < length`), and where. If the consumer's own client is gone, the consumer
-closes the generator instead.
+- `bytes` in memory;
+- `FilePiece`, a range of a file;
+- `SocketPiece`, bytes that will arrive on a connection;
+- `GapsPiece`, bytes that other tasks write into the consumer's own file (only with `Request.gaps`).
+
+Some names in the code call a chunk a *piece*. That is unrelated to the pieces that peers exchange (`piece_state`).
+
+The zero-copy server moves files and connections without reading them (`mirror.core.http_server.zero_copy`). Other
+consumers use `read_piece`.
+
+The consumer sets a chunk's `sent` to the number of bytes that it has moved, and then requests the next chunk. From
+`sent < length`, the body's generator learns that its source broke off, and where. If the consumer's own client is gone,
+the consumer closes the generator instead.
 """
 
 from __future__ import annotations
@@ -36,10 +43,12 @@ NOT_KEPT: Final = "its bytes are kept no longer"
 
 @dataclass(slots=True)
 class FilePiece:
-    """`length` bytes of a file from `start` on. The body owns the descriptor, and keeps it open until it is closed.
+    """A chunk of `length` bytes of a file, from offset `start` on.
 
-    `is_kept` returns whether the bytes are still in the file. The consumer calls it on the event loop, after each read
-    into memory and before each call that moves bytes. `more` is ignored, and exists because earlier releases pass it.
+    - `descriptor` belongs to the body, and stays open until the body is closed.
+    - `is_kept` returns whether the bytes are still in the file. The consumer calls it on the event loop, after each
+      read into memory and before each system call that moves bytes.
+    - `more` is ignored. It exists because code written for earlier releases passes it.
     """
 
     descriptor: int
@@ -54,10 +63,10 @@ class FilePiece:
 
 @dataclass(slots=True)
 class SocketPiece:
-    """The next `length` bytes of a non-blocking connection. The body owns the connection, and no other code reads from
-    it.
+    """A chunk of the next `length` bytes of a non-blocking connection.
 
-    The source has broken off if the consumer waits `silence_s` for bytes and none arrive.
+    The body owns the connection, and only the consumer reads from it. If no byte arrives for `silence_s`, the consumer
+    treats the source as broken.
     """
 
     socket: socket.socket
@@ -70,7 +79,7 @@ class SocketPiece:
 
 @dataclass(slots=True)
 class GapsPiece:
-    """The rest of an object, of `length` bytes, which other tasks write into the consumer's file in any order."""
+    """A chunk of `length` bytes that other tasks write into the consumer's file, as pieces in any order."""
 
     gaps: Gaps
     length: int
@@ -83,14 +92,17 @@ Piece = bytes | FilePiece | SocketPiece | GapsPiece
 
 
 def moved(piece: Piece) -> int:
-    """Return how many bytes of a piece the consumer has taken. This is final once it requests the next piece."""
+    """Return how many bytes of a chunk the consumer has taken. The number is final once the consumer requests the next
+    chunk.
+    """
     return len(piece) if isinstance(piece, bytes) else piece.sent
 
 
 async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
-    """Read a piece as chunks of bytes. `sent` counts the bytes that the consumer has taken.
+    """Read a chunk into memory, and yield it in parts. The chunk's `sent` counts the bytes that the consumer has taken.
 
-    If the source ends early, this sets `failure` and returns. The body's generator sees that when it continues.
+    If the source ends early, this sets the chunk's `failure` and returns without an exception. The body's generator
+    detects the failure when it continues.
     """
     if isinstance(piece, bytes):
         yield piece

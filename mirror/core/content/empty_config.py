@@ -1,4 +1,6 @@
-"""Serves `{}`, the config of artifacts that have none. Clients do not download it, so no node may have it.
+"""Serves the blob `{}`, which artifacts without a config list as their config.
+
+Clients usually do not download this blob, so it may be in no node's store.
 
 Source: OCI image-spec 1.1, manifest.md ("Guidance for an Empty Descriptor").
 """

@@ -1,9 +1,11 @@
-"""The sizes that manifests state for their objects. A source that reports another size is rejected at once.
+"""Remembers the sizes that manifests state for their objects, so that a source with another size can be rejected at
+once.
 
-A manifest is verified, while the size of a layer is only what its source says. A registry or cache with a truncated
-layer would otherwise fail the pull, because the runtime finds out only at the end.
+A manifest is verified by its digest, so its sizes can be trusted. Without this check, a registry or cache with a
+truncated layer would fail the pull, because the runtime notices the truncation only at the end.
 
-A size applies only in the manifest's own repository: another one may list the same digest with a wrong size.
+A size applies only within the manifest's own repository, because a manifest in another repository may list the same
+digest with a wrong size.
 """
 
 from __future__ import annotations
@@ -23,12 +25,16 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 SIZES_MAX: Final = 16384
-"""The maximum number of sizes, which take about 5 MB. The oldest is dropped first."""
+"""The maximum number of remembered sizes, which then take about 5 MB. The oldest is dropped first."""
 _IMAGE_TYPES: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
 
 
 class ExpectedSizes:
-    """Remembers sizes. `expect` is called with the objects of each image, which the client will ask for next."""
+    """The sizes from recently served manifests.
+
+    For each image manifest, `expect` is called with the request and the sizes of the objects that the client will
+    request next.
+    """
 
     def __init__(self, expect: Callable[[Request, Mapping[Digest, int]], None]) -> None:
         self._expect = expect

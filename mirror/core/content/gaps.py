@@ -1,7 +1,8 @@
-"""The piece map of a transfer: which parts of its file are filled, when a blob arrives in any order.
+"""The *piece map* of a transfer: it records which parts of the file are filled when a blob arrives in any order.
 
-Readers see only the bytes before the first gap (`IncomingFile.written`). The pieces behind it are known here. They are
-served to nodes that download pieces too, and count as written when the gap closes.
+A *gap* is a part that is still missing. Ordinary readers see only the bytes before the first gap
+(`IncomingFile.written`). The piece map also knows the pieces after that gap. Those are served to other nodes that
+download pieces, and count as written once the gap is filled.
 """
 
 from __future__ import annotations
@@ -42,19 +43,21 @@ class Gaps:
         self.pieces = Pieces(size)
         self.closed = False
         self.in_order = False
-        """Whether a stream delivers the rest now, so that no peer is asked for pieces."""
+        """Whether a single response delivers the rest of the blob in order, so that no pieces are requested."""
         self.on_wanted: Callable[[], None] = lambda: None
         self.sources: dict[int, str] = {}
-        """The peer that sends each piece that is arriving."""
+        """For each piece that is arriving, the peer that sends it."""
         self.last_source = ""
         self.givers: dict[int, Sequence[str]] = {}
-        """The origins of each piece, as its sender reports them."""
+        """For each piece, the members from which its bytes originate, as its sender reports them."""
         self.relays: set[str] = set()
-        """The peers that passed on pieces of other origins."""
+        """The peers that passed on pieces which they had received from other members."""
         self.tasks: set[asyncio.Task[None]] = set()
         """The tasks that write pieces."""
         self.writing = asyncio.Lock()
-        """Held during each write: the kernel allows one at a time, and other threads would spin."""
+        """Held during each write. The kernel allows one write to a file at a time, and other threads would waste CPU
+        waiting.
+        """
         self._changed = Notifier()
 
     @property
@@ -65,16 +68,22 @@ class Gaps:
 
     @property
     def come(self) -> int:
-        """The start of the first incomplete piece, or of the last piece: a request for the rest is never empty."""
+        """The position at which a request for the rest of the blob should start.
+
+        That is the start of the first incomplete piece. If all are complete, it is the start of the last piece, so that
+        the requested range is never empty.
+        """
         pieces = self.pieces
         return min(pieces.first, pieces.count - 1) * pieces.piece_bytes
 
     def has(self, position: int) -> int:
-        """Return the position of the first missing byte from `position` on, or the end of that piece."""
+        """Return the position of the first missing byte from `position` on, but at most the end of the piece that
+        contains `position`.
+        """
         return max(position, self._has(position // self.pieces.piece_bytes))
 
     def written(self, size: int) -> None:
-        """Record that a stream has written the first `size` bytes."""
+        """Record that the first `size` bytes have been written in order."""
         pieces = self.pieces
         while not pieces.whole:
             piece, have = pieces.first, size - pieces.first * pieces.piece_bytes
@@ -96,7 +105,7 @@ class Gaps:
             self.on_wanted()
 
     def ring(self) -> None:
-        """Wake the tasks in `changed`."""
+        """Wake the tasks that wait in `changed`."""
         self._changed.notify()
 
     async def changed(self) -> None:
@@ -104,10 +113,13 @@ class Gaps:
         await self._changed.wait()
 
     async def stop(self, *, for_good: bool = False) -> None:
-        """Stop writing pieces until `resume`."""
+        """Cancel the tasks that write pieces, and accept no pieces until `resume`. With `for_good`, close the piece
+        map.
+        """
         self.in_order = True
         if for_good:
-            self.closed, self.on_wanted = True, lambda: None  # it refers to a response, and that to this
+            # Drop the callback to break a reference cycle: it refers to a response, which refers to this object.
+            self.closed, self.on_wanted = True, lambda: None
         self.ring()
         tasks = list(self.tasks)
         for task in tasks:

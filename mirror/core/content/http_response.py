@@ -31,8 +31,11 @@ _QUERY = re.compile(r"\?\S+")
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}")
 
 REGISTRY_SILENCE_S: Final = 330.0
-"""How long a registry may pause within a blob. This is longer than the five minutes that containerd waits by default
-(`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
+"""How long a registry may send nothing in the middle of a blob before the agent gives up.
+
+This is longer than the five minutes that containerd waits by default (`image_pull_progress_timeout`).
+`mirror.core.content.resuming` starts to look for another source much sooner.
+"""
 
 OPENED: Final = frozenset({200, 206, 416})
 """The statuses of a GET that describe the object: all its bytes, a range, or a range that is beyond its end."""
@@ -161,10 +164,11 @@ def read_length(response: Head) -> int | None:
 
 
 def refuse_encoded(response: Head, length: int | None = None, size: int | None = None) -> None:
-    """Refuse a body that may be encoded and is too large to be verified before its first byte is sent.
+    """Raise `UnavailableError` if a body has a Content-Encoding and could reach the client with wrong bytes.
 
-    Some servers report an encoding for a compressed layer, although they send it unchanged. A body is therefore
-    accepted if its digest can be checked first, or if its `length` equals the `size` in the manifest.
+    Some servers report an encoding for a compressed layer although they send it unchanged. So such a body is accepted
+    in two cases: it is small enough to be verified before it is sent, or its `length` equals the `size` in the
+    manifest.
     """
     encoding = read_encoding(response)
     if encoding and (length is None or length != size) and (length or size or inf) > VERIFY_FIRST_BYTES_MAX:

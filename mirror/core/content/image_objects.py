@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Source
 
 CHILDREN_MAX: Final = 64
+"""The maximum number of an index's entries that `image_objects` reads."""
 NESTING_MAX: Final = 8
 """The maximum depth of nested indexes."""
 _ANY: Final = Repository.parse("localhost", "any")
@@ -33,7 +34,7 @@ class Step(NamedTuple):
 
     @property
     def children(self) -> list[Described]:
-        """The manifests that it lists. Only an index has any."""
+        """The manifests that this step's object lists. Only an index has any."""
         return [each for each in self.objects if each.kind is Kind.MANIFEST]
 
 
@@ -91,8 +92,8 @@ async def read_manifest(source: Source, repository: Repository, digest: Digest) 
 async def image_objects(store: Source, digest: Digest) -> dict[Digest, int] | None:
     """Return the sizes of an image's blobs by digest (0 if unknown), or None if the store lacks its manifest.
 
-    For an index, this uses the image for this machine. If the store lacks that one, it uses all images that the store
-    has.
+    For an index, this uses the image for this machine's platform. If the store lacks that image, this uses those of the
+    first `CHILDREN_MAX` images that the store has.
     """
     read = partial(read_manifest, store, _ANY)
 

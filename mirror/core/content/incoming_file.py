@@ -1,7 +1,8 @@
-"""The file that a blob is written to. Only this class knows which of its bytes are valid: the first `written`.
+"""The file that a blob is written to. Its first `written` bytes are valid.
 
-Every write names its offset, because the readers' descriptors share the file position. After a failed write the valid
-bytes can still be read, but nothing is added. A connection that fails before it delivers a byte changes nothing.
+Every write names its offset, because the readers' file descriptors share one file position with the writer's. After a
+failed append, readers can still read the valid bytes, but no more can be added. If a connection fails before it
+delivers a byte, the file stays usable.
 """
 
 from __future__ import annotations
@@ -25,10 +26,13 @@ READ_BYTES: Final = 1024 * 1024
 
 
 class IncomingFile:
-    """`make` creates the file for the first byte. With a `digest`, the bytes are hashed as they arrive.
+    """A file that is created on the first write, and optionally hashed.
 
-    `prepare(file, start, stop)` is called before each write, and may raise `NoRoomError`. All methods may block, so
-    they are for threads.
+    - `make` creates the file.
+    - `digest` selects the hash algorithm. If it is None, the bytes are not hashed.
+    - `prepare(file, start, stop)` is called before each write, and may raise `NoRoomError`.
+
+    Most methods block, so call them in a thread.
     """
 
     def __init__(
@@ -143,7 +147,7 @@ class IncomingFile:
             try:
                 yield self._open().fileno()
             except BaseException as error:
-                # If the connection failed, all that it delivered was written.
+                # After a failure of the connection the file stays usable, because all that arrived was written.
                 if isinstance(error, NoRoomError) or not isinstance(error, OSError):
                     self._end()
                 raise

@@ -1,8 +1,8 @@
 """Content discovery: the tags of a repository, and the manifests that refer to one of its manifests.
 
 Only the registry has the complete lists. The agent therefore forwards each request with the client's credentials, and
-caches nothing. It rewrites the link to the next page, so that the client requests that from the mirror too. If the
-registry is down, `mirror.pull.offline_listings` responds instead.
+caches nothing. It rewrites the link to the next page, so that the client requests the next page from the mirror too. If
+the registry is down, `mirror.pull.offline_listings` responds instead.
 
 Source: OCI distribution-spec 1.1, "Content Discovery" ("Listing Tags", "Listing Referrers").
 """
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from mirror.core.content.http_response import Headers
 
 LISTING_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The maximum size of a page. Some registries ignore the requested page size. This is enough for half a million
-tags.
+"""The maximum size of a page from a registry. It is enough for half a million tags, because some registries ignore the
+requested page size.
 """
 
 TAGS_MAX: Final = 10_000
@@ -63,8 +63,10 @@ class ListingRequest:
 class Listing:
     """One page of a list.
 
-    `filters` are the filters that were applied, and `next_query` requests the next page. `warning` is the agent's
-    message for the user. `warnings` are the registry's Warning headers, unchanged.
+    - `filters` names the filters that the registry applied.
+    - `next_query` is the query that requests the next page, or empty on the last page.
+    - `warning` is the agent's own message for the user.
+    - `warnings` are the registry's Warning headers, unchanged.
     """
 
     media_type: str
@@ -88,17 +90,19 @@ class Listing:
     @classmethod
     def of_tags(cls, name: str, tags: Iterable[str], query: Iterable[tuple[str, str]], warning: str = "") -> Listing:
         """Build the page of a repository's tags that a query selects with `n` and `last`."""
-        asked = dict(query)
-        number = asked.get("n", "")
+        parameters = dict(query)
+        number = parameters.get("n", "")
         wanted = min(int(number), TAGS_MAX) if re.fullmatch("[0-9]{1,18}", number) else TAGS_MAX
-        following = sorted(tag for tag in tags if tag > asked.get("last", ""))
+        following = sorted(tag for tag in tags if tag > parameters.get("last", ""))
         page = following[:wanted]
         more = (("n", str(wanted)), ("last", page[-1])) if 0 < len(page) < len(following) else ()
         return cls("application/json", orjson.dumps({"name": name, "tags": page}), next_query=more, warning=warning)
 
     def headers(self, path: str, query: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """Return the response headers for a client that requested `path`. `query` names the registry if the
-        client did.
+        """Return the response headers for a client that requested `path`.
+
+        `query` is added to the link to the next page. It has the parameter that names the registry, if the client sent
+        one.
         """
         headers = {"Content-Type": self.media_type}
         if self.filters:

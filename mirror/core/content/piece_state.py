@@ -1,6 +1,7 @@
-"""The pieces of one blob on this node: which are here, which are arriving, and how often each was sent.
+"""The pieces of one blob on this node: which are complete, which are arriving, and how often each was uploaded.
 
-Sets of pieces are integers, in which bit `n` stands for piece `n`: a set of a thousand costs as much as a short one.
+A set of pieces is an integer in which bit `n` stands for piece `n`. Operations on it are cheap even for a thousand
+pieces.
 """
 
 from __future__ import annotations
@@ -12,17 +13,21 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PIECES: Final = 256
-"""A large blob has between half this many pieces and this many. Fewer pieces spread more slowly, and more cost more
-CPU.
+"""The target number of pieces. Within the limits on piece size, a blob has between half this number and this number.
+
+With fewer pieces a blob spreads more slowly, and more pieces cost more CPU.
 """
 PIECE_BYTES_MIN: Final = 2 * 1024 * 1024
-"""The minimum size of a piece, doubled for blobs above 256 MiB. A request costs as much CPU as half a megabyte of
-content.
+"""The minimum size of a piece. The minimum is twice as high for blobs above 256 MiB.
+
+Smaller pieces would waste CPU, because each request costs as much as half a megabyte of content.
 """
 PIECE_BYTES_MAX: Final = 32 * 1024 * 1024
 WINDOW_PIECES: Final = 64
-"""How far beyond its first missing piece a node requests pieces. This bounds what waits in the spool for the runtime.
-Below a tenth of the blob, a rollout takes longer.
+"""How many pieces, counted from its first missing one, a node may request.
+
+This bounds how many bytes wait in the spool before the runtime can read them. If these pieces cover less than a tenth
+of the blob, a rollout takes longer.
 """
 
 
@@ -34,9 +39,12 @@ def piece_bytes(size: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The pieces that a node asks for: bit `n` is piece `first + n`.
+    """The pieces that a node requests from a peer.
 
-    `begun` has the offsets at which pieces broke off. The first piece is `urgent` if the runtime has waited long.
+    - `first` is the node's first missing piece.
+    - `bits` is the set of requested pieces: bit `n` stands for piece `first + n`.
+    - `begun` maps each partly received piece to the offset at which it should continue.
+    - `urgent` is true if the runtime has waited long for the piece `first`.
     """
 
     first: int
@@ -56,7 +64,13 @@ class Wanted:
 
 @dataclass(eq=False, slots=True)
 class Arrival:
-    """A piece that has been arriving since `began_at`. It had `had` bytes then, and has `have` now."""
+    """A piece that is arriving.
+
+    - `size` is the size of the piece.
+    - `began_at` is when the current download of the piece began.
+    - `had` is how many of its bytes the node had at that time.
+    - `have` is how many it has now.
+    """
 
     size: int
     began_at: float
@@ -65,7 +79,11 @@ class Arrival:
 
 
 class Pieces:
-    """A blob of `size` bytes. Its last piece may be shorter than the others."""
+    """The state of the pieces of a blob of `size` bytes. The last piece may be shorter than the others.
+
+    `each` overrides the size of a piece. `here` is the set of complete pieces, and `coming` has the arriving ones by
+    number.
+    """
 
     def __init__(self, size: int, each: int = 0) -> None:
         assert size > 0
@@ -84,7 +102,9 @@ class Pieces:
 
     @classmethod
     def complete(cls, size: int, before: Pieces | None = None) -> Pieces:
-        """A complete blob. It keeps the upload counts from `before`, when it was still arriving."""
+        """Return the state of a complete blob. `before` is its state during the download, whose upload counts
+        are kept.
+        """
         pieces = cls(size)
         if before is not None:
             pieces._sent = before._sent  # noqa: SLF001 (of this class)
@@ -105,7 +125,7 @@ class Pieces:
         return range(piece * self.piece_bytes + offset, min((piece + 1) * self.piece_bytes, self.size))
 
     def stalled_s(self, now: float) -> float:
-        """The time since the first call that found the same first missing piece."""
+        """Return how long the first missing piece has stayed the same, counted from the first call that saw it."""
         if self._stalled[0] != self.first:
             self._stalled = self.first, now
         return now - self._stalled[1]
@@ -127,8 +147,8 @@ class Pieces:
         self.coming[piece] = arrival
 
     def end(self, piece: int) -> bool:
-        """Record that a piece has stopped arriving. Returns whether it is complete. If not, its rest is wanted
-        again.
+        """Record that a piece has stopped arriving, and return whether it is complete. If not, its rest will be
+        requested again.
         """
         arrival = self.coming.pop(piece)
         if arrival.have >= arrival.size:
@@ -156,10 +176,11 @@ class Pieces:
         self._begun = {piece: have} if have else {}
 
     def choose(self, wanted: Wanted, can_pass_on: int) -> tuple[int, int] | None:
-        """Choose the piece to send: the urgent one, or else the first of the rarest. Returns its upload count and
-        number.
+        """Choose a wanted piece to upload: the urgent one, or else the first of those that this node has uploaded least
+        often.
 
-        `can_pass_on` has the arriving pieces that may be sent too.
+        Return (upload count, piece number), or None if this node has no wanted piece. `can_pass_on` is the set of
+        pieces that are still arriving but may be sent too.
         """
         can = (self.here | can_pass_on) & ~self._skipped & (wanted.bits << wanted.first) & self._all
         if wanted.urgent and can >> wanted.first & 1:

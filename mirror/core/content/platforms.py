@@ -1,4 +1,4 @@
-"""Platforms such as linux/arm/v7: which images a machine runs, and which one of an index it prefers.
+"""Platforms such as linux/arm/v7: which images a machine can run, and which image of an index it prefers.
 
 The rules are containerd's (`platforms.Only`), because the agent has to pick the image that containerd will use.
 containerd does not detect CPU levels, so amd64/v3 and arm64/v9 images never match a machine by default.
@@ -44,7 +44,7 @@ _FALLBACKS: Final = {
     "arm/v7": "arm/v6",
     "arm/v6": "arm/v5",
 }
-"""The next best architecture that a machine also runs."""
+"""For each architecture, the next best one that the same machine can run."""
 
 
 def of_machine(machine: str, *, bits: int = 64) -> str:

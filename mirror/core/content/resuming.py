@@ -1,16 +1,17 @@
-"""The resume loop: the one place where a blob continues from another source, at the same offset.
+"""The *resume loop*: a response body that continues from another source, at the same offset, when its source fails.
 
-| the current source | the loop |
+| if the current source | the loop |
 |---|---|
-| names a `Content.successor` | continues there |
-| breaks off, or is a peer that is too slow | opens the rest elsewhere, `RESUMES_MAX` times at most |
-| is the registry, and is silent for `SILENCE_S` | keeps that connection until another source delivers bytes |
-| is a peer that waits for the registry, and times out | retries until a source delivers bytes |
-| starts behind pieces that arrived while it was opened | passes those pieces on first |
+| offers a better source (`Content.successor`) | continues from that source |
+| breaks off, or is a peer that is too slow | opens the rest elsewhere, at most `RESUMES_MAX` times |
+| is the registry, and sends nothing for `SILENCE_S` | keeps the connection until another source delivers bytes |
+| is a peer that waits for the registry, and times out | retries other sources for up to `REGISTRY_SILENCE_S` |
+| starts later, because pieces arrived while it was opened | passes those pieces on first |
 | has no replacement | raises `NoSourceLeftError`; `retry` continues with another client's credentials |
 
-The rules for silence make a pull as patient as one without a mirror. TCP carries an open connection over a short loss
-of the uplink, but a runtime that has to open a new one during that time fails its pull.
+The two rules for silent sources let a pull survive the same outages as a pull without a mirror. An open TCP connection
+survives a short loss of the uplink. If the agent ended its response instead, the runtime would have to open a new
+connection during the outage, and its pull would fail.
 """
 
 from __future__ import annotations
@@ -46,10 +47,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.resuming")
 
 RESUMES_MAX: Final = 4
-"""How often one response continues after a source failed. After that the client has to ask again."""
+"""The maximum number of times that one response continues after a failed source. After that the client has to send a
+new request.
+"""
 REOPEN_S_MAX: Final = 30.0
-"""How long one attempt to find another source may take. It has to outlast a silent coordinator plus the registry's
-`READ_TIMEOUT_S`, or a response without a body counts as an unreachable registry and is retried for minutes."""
+"""How long one attempt to open another source may take.
+
+It must exceed the wait for a silent coordinator plus the registry's `READ_TIMEOUT_S`. Otherwise a registry that sends
+headers but no body would look unreachable, and would be retried for minutes.
+"""
 SILENCE_S: Final = 5.0
 """After this long without a byte, a source counts as silent. A lower value costs more requests, but no bytes."""
 CHECK_S: Final = 1.0
@@ -57,9 +63,10 @@ CHECK_S: Final = 1.0
 
 
 def resuming(source: Source, request: Request, content: Content, start: int | None = None) -> Content:
-    """Make the body of `content` continue from `source`. A body in memory or of unknown length stays as it is.
+    """Wrap the body of `content` so that it continues from `source` after a failure, and return `content`.
 
-    `start` is where the consumer stands, if that may be before the content's first byte (`Request.behind_pieces`).
+    A body that is in memory or of unknown length is not wrapped. `start` is the consumer's position. Pass it if it may
+    be before the content's first byte (`Request.behind_pieces`).
     """
     if content.positions and not isinstance(content.body, MemoryBody):
         positions = content.positions if start is None else range(start, content.positions.stop)
@@ -69,7 +76,10 @@ def resuming(source: Source, request: Request, content: Content, start: int | No
 
 
 class ResumingBody:
-    """The bytes of `content` and of the sources that replace it. Their origins and relays are added to `content`."""
+    """Yields the bytes of `content`, and after a failure those of the sources that replace it.
+
+    The origins and relays of each replacement are added to `content.givers` and `content.relays`.
+    """
 
     def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
         self._source = source
@@ -78,7 +88,7 @@ class ResumingBody:
         self._current = replace(content)
         self._position, self._stop = positions.start, positions.stop
         self._resumes_left = RESUMES_MAX
-        self._piece: Piece | None = None  # the one that the consumer is taking
+        self._piece: Piece | None = None  # the chunk that the consumer is taking
         self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
         self._replacing: asyncio.Task[None] | None = None
@@ -94,7 +104,8 @@ class ResumingBody:
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
                 yield GapsPiece(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
-            # A slow registry has no alternative, and a body that resumes by itself has its own count of resumes.
+            # Only a peer is abandoned for being slow, because the registry has no alternative. A body that resumes by
+            # itself makes that decision itself.
             if current.stream is not None and self._resumes_left and not current.resumes:
                 current.stream.leave_if_slow()
             self._start_checking()
@@ -103,7 +114,9 @@ class ResumingBody:
                     async for piece in pieces:
                         if self._replacing is not None:
                             await self._stop_replacing()
-                        if piece == b"" and not current.resumes:  # a server that ignores Range is catching up
+                        # An empty chunk shows progress: the server ignored Range, and the unwanted bytes are being
+                        # skipped.
+                        if piece == b"" and not current.resumes:
                             self._silence = (self._position, 0.0)
                             continue
                         if current.successor is not None and (rest := await self._successor()):
@@ -182,7 +195,8 @@ class ResumingBody:
             is_slow = isinstance(error, TooSlowError) and not error.hopeless
             self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
         await current.body.aclose()
-        # A peer that is dead or holds bytes back is too slow. Any other silent peer waits for the registry.
+        # A peer that is dead or withholds bytes ends with `TooSlowError`. So a silent peer that ended with another
+        # error was itself waiting for the registry.
         was_waiting = current.origin == "peer" and self._is_silent() and not isinstance(error, TooSlowError)
         return await (self._reopen_patiently() if was_waiting else self._reopen())
 
@@ -206,10 +220,11 @@ class ResumingBody:
             raise NoSourceLeftError(f"no other source answered within {REOPEN_S_MAX:g} s") from error
 
     async def _reopen_patiently(self) -> Content:
-        """Retry while no source can be reached.
+        """Open the rest of the blob, and retry for up to `REGISTRY_SILENCE_S` while no source can be reached.
 
-        A refusal ends that, because only the runtime can log in again. So does a response without a body: the runtime
-        can then open a connection of its own, and may have a better route than the agent.
+        A refusal ends the retries, because only the runtime can log in again. A response without a body ends them too:
+        the registry is reachable, so the runtime can open its own connection, and may have a better route than the
+        agent.
         """
         clock = asyncio.get_running_loop().time
         until = clock() + REGISTRY_SILENCE_S
@@ -231,8 +246,8 @@ class ResumingBody:
     def _check_progress(self) -> None:
         piece, (before, seconds) = self._piece, self._silence
         position = self._position + (0 if piece is None else moved(piece))
-        stands = self._checking is not None and position == before and not isinstance(piece, bytes)
-        self._silence = (position, seconds + CHECK_S if stands else 0.0)
+        is_stalled = self._checking is not None and position == before and not isinstance(piece, bytes)
+        self._silence = (position, seconds + CHECK_S if is_stalled else 0.0)
         self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
         if self._is_silent() and piece is None and self._current.origin == "upstream" and self._replacing is None:
             self._replacing = asyncio.create_task(self._replace())
@@ -247,9 +262,11 @@ class ResumingBody:
             self._checking = None
 
     async def _replace(self) -> None:
-        """Open another source while the registry is silent. Then close the silent connection, which wakes the loop."""
+        """Open another source while the registry is silent. Then close the silent connection, which makes `pieces`
+        continue.
+        """
         log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
-        self._current.unshared()  # another node may reach the registry, and lead
+        self._current.unshared()  # Release the lease, so that a node that still reaches the registry can lead.
         try:
             self._replacement = await self._reopen_patiently()
         except UnavailableError as error:
@@ -270,8 +287,8 @@ class ResumingBody:
             await unused.body.aclose()
 
     def _note_origins(self) -> None:
-        """Record the current source's origins and relays. Any of them may have sent wrong bytes, and a resume adds
-        more.
+        """Add the current source's origins and relays to `content`. If the hash turns out wrong, any of them may be the
+        cause.
         """
         content, current = self._content, self._current
         if current.givers is not content.givers:

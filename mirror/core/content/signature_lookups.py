@@ -1,7 +1,8 @@
 """Recognizes the requests with which `docker pull` looks for the signatures of an image's attestation.
 
-From 29.1, Docker's containerd store asks for the attestation's referrers, and without such a list for the tag
-`sha256-HEX`. A 404 for that tag means that there are none. Every other error fails the pull.
+From version 29.1, Docker with the containerd store requests the list of the attestation's referrers. If it gets no
+list, it requests the tag `sha256-HEX` instead. A 404 for that tag means that there are no signatures. Every other error
+fails the pull.
 
 Source: moby, daemon/containerd/image_pull.go (`referrersForPull`); containerd, core/remotes/docker/referrers.go.
 """

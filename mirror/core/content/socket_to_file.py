@@ -1,8 +1,9 @@
 """Moves bytes from a connection into a file.
 
-Waking the event loop, a thread and each reader for every few packets would cost more than the bytes. So the kernel
-wakes the loop only when many bytes have arrived, or after a short time. A thread then moves them, and continues while
-they arrive fast. No thread waits for a slow source. `receive`, `splice` and `write_all` block, and are for threads.
+Waking the event loop, a thread and each reader for every few packets would cost more CPU than moving the bytes. So the
+kernel wakes the loop only when many bytes have arrived, or after a short time. A thread then moves the bytes, and
+continues while more arrive quickly. No thread waits for a slow source. `receive`, `splice` and `write_all` block, so
+call them in a thread.
 
 Bytes that are hashed pass through a buffer that fits into the CPU cache. All others are moved by splice(2), which saves
 one copy.
@@ -26,32 +27,42 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
 BATCH_BYTES: Final = 4 * 1024 * 1024
-"""The maximum number of bytes that one call moves. At full speed, readers wait for this much."""
+"""The maximum number of bytes that one call of `receive` or `splice` moves. Readers are woken only between calls."""
 BATCH_S: Final = 0.02
-"""The maximum duration of one call, unless the disk is slow."""
+"""The time after which a call of `receive` or `splice` stops pausing for more bytes."""
 GATHER_BYTES: Final = 1024 * 1024
+"""How many bytes collect in a connection before a thread is started to move them."""
 GATHER_S: Final = 0.2
-"""A thread starts when `GATHER_BYTES` have arrived, or after about this time if there are any bytes. Each node delays a
-byte by that much, except at the start and end of a blob (`worth_waking`). At 50 Mbit/s, 0.03 s would cost three times
-the CPU.
+"""The time after which a thread is started even if fewer than `GATHER_BYTES` have arrived.
+
+Each node of a chain delays the bytes by up to this time, but less at the start and end of a blob (`worth_waking`). At
+50 Mbit/s, a value of 0.03 s would cost three times the CPU.
 """
 GATHER_BYTES_MIN: Final = 64 * 1024
+"""The lower limit that replaces `GATHER_BYTES` at the start and end of a blob."""
 PAUSE_S: Final = 0.001
+"""How long a thread sleeps when a fast connection has no more bytes ready."""
 PAUSE_BYTES_MIN: Final = 128 * 1024
-"""A thread pauses for more bytes only if this much arrived during its last pause, which takes 1 Gbit/s."""
+"""How many bytes must have arrived since a thread's last pause for it to pause again. That corresponds to 1 Gbit/s."""
 FIRST_PAUSE_BYTES_MIN: Final = GATHER_BYTES // 2
-"""The first pause needs more, because those bytes had more time to arrive."""
+"""How many bytes a thread must have moved before its first pause. This exceeds `PAUSE_BYTES_MIN` because these bytes
+had more time to arrive.
+"""
 BUFFER_BYTES: Final = 256 * 1024
+"""The size of each thread's buffer for `receive`."""
 PIPE_BYTES: Final = 1024 * 1024
-"""The size of the pipe that each call creates, which takes 3 us. With at most 32 threads, the pipes stay within half of
-the kernel's limit for one user (pipe(7), `pipe-user-pages-soft`)."""
+"""The size of the pipe that each call of `splice` creates. Creating it takes 3 microseconds.
+
+With at most 32 threads, the pipes stay within half of the kernel's limit for one user (pipe(7),
+`pipe-user-pages-soft`).
+"""
 
 T = TypeVar("T")
 _local = threading.local()
 
 
 class NoRoomError(OSError):
-    """The file accepts no more bytes. It is unknown how much of the last write it has."""
+    """A write to the file failed. An unknown part of that write may have reached the file."""
 
 
 def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview], None]) -> int:
@@ -116,12 +127,12 @@ async def readable(connection: socket.socket, wanted: int, silence_s: float, gat
     Raises `TimeoutError` if nothing arrives for `silence_s`.
     """
     loop = asyncio.get_running_loop()
-    come = asyncio.Event()
+    is_readable = asyncio.Event()
     with gathering(partial(wake_for, connection), wanted, gather_s):
-        loop.add_reader(connection.fileno(), come.set)
+        loop.add_reader(connection.fileno(), is_readable.set)
         try:
             async with asyncio.timeout(silence_s):
-                await come.wait()
+                await is_readable.wait()
         except TimeoutError:
             raise TimeoutError(f"it was silent for {silence_s:g} s") from None
         finally:
@@ -130,9 +141,10 @@ async def readable(connection: socket.socket, wanted: int, silence_s: float, gat
 
 @contextlib.contextmanager
 def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S) -> Iterator[None]:
-    """Within the block, set a connection's low-water mark to `size`, and after about `gather_s` to one byte.
+    """Within the block, make a connection readable only once it has `size` bytes. After about `gather_s`, one byte is
+    enough.
 
-    `wake` sets the mark, as `wake_for` does.
+    `wake` takes a number of bytes and sets it as the connection's low-water mark, as `wake_for` does.
     """
     wake(size)
     later = asyncio.get_running_loop().call_later(to_tick(gather_s), wake, 1)  # one wake-up for all connections
@@ -144,8 +156,9 @@ def gathering(wake: Callable[[int], None], size: int, gather_s: float = GATHER_S
 
 
 def worth_waking(came: int, left: int) -> int:
-    """Return how many bytes to wait for. They are fewer at both ends of a blob, so that followers start and end
-    sooner.
+    """Return how many bytes to wait for, given how many have arrived (`came`) and how many are `left`.
+
+    The number is lower at both ends of a blob, so that followers start and finish sooner.
     """
     return min(left, GATHER_BYTES, max(GATHER_BYTES_MIN, min(came, left) // 2))
 
@@ -191,7 +204,10 @@ def write_all(file: int, part: bytes | memoryview, position: int) -> None:
 
 
 def _take_all(wanted: int, take: Callable[[int], int]) -> int:
-    """Call `take` until no more bytes are ready. A failure after the first bytes is left to the next call."""
+    """Call `take` until `wanted` bytes are moved or no more are ready, and return their number.
+
+    If the connection fails after some bytes were moved, return normally. The next call then sees the broken connection.
+    """
     taken, worth_pause, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
     while taken < wanted:
         try:

@@ -34,17 +34,18 @@ class Request:
     | field | meaning |
     |---|---|
     | `authorization` | the client's header, which is sent only to the repository's registry and is never logged |
-    | `left_out`, `slow` | the peers that broke off during this response, and those of them that were only slow |
+    | `left_out` | the peers that failed during this response, and are avoided for the rest of it |
+    | `slow` | those peers in `left_out` that were only slow |
     | `missed` | the peers that were tried without success; all copies of a request share the set |
     | `all_or_nothing` | the client takes a whole image from the server that sends its manifest (podman) |
     | `size` | the object's size according to its manifest, if known |
     | `hashes` | the caller hashes the bytes, so the source need not verify a small blob first |
     | `past_mirrors` | use the registry itself, and none of its mirrors |
     | `protection` | the registries that the requesting peer protects (`mirror.p2p.cluster.protection`) |
-    | `gaps` | the piece map of the caller's file, if the caller accepts pieces in any order |
-    | `confirmed_public` | the registry serves it anonymously, so a job agent may fetch it with its own login |
+    | `gaps` | the record of which pieces the caller's file has, if the caller accepts pieces in any order |
+    | `confirmed_public` | the registry serves the object anonymously, so a CI job's agent may use its own login |
     | `slot_at` | a holder at which this node already has an upload slot for the object |
-    | `in_ranges` | the client downloads blobs in parallel ranges, so it would do that at the registry too |
+    | `in_ranges` | the client downloads blobs in parallel ranges, and would do the same at the registry |
     """
 
     repository: Repository
@@ -88,7 +89,7 @@ class Request:
         return replace(self, range=part)
 
     def behind_pieces(self) -> Request:
-        """Return a request for the rest of the blob, without the pieces that have arrived since this one was made."""
+        """Return a request that starts after the leading pieces that have arrived since this request was made."""
         if self.gaps is None or self.gaps.come <= (self.range.first if self.range else 0):
             return self
         return self.in_part(ByteRange.starting_at(self.gaps.come))
@@ -99,10 +100,11 @@ class Request:
 
 
 class Body(Protocol):
-    """The bytes of a content, which can be read once. `aclose` ends the body early and releases its resources."""
+    """The bytes of a `Content`. They can be read only once. `aclose` ends the body early and releases its resources."""
 
     def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the bytes in order. `mirror.core.content.chunks` describes what the consumer has to do with each piece.
+        """Yield the bytes in order, as chunks. `mirror.core.content.chunks` describes what the consumer must do with
+        each chunk.
 
         Raises `UnavailableError` if the bytes end early.
         """
@@ -118,7 +120,7 @@ class Stream(Protocol):
 
     @property
     def came(self) -> int:
-        """How many bytes have arrived, also while the consumer takes a piece."""
+        """How many bytes have arrived, including those of the chunk that the consumer is taking now."""
         ...
 
     def leave(self) -> None:
@@ -136,16 +138,18 @@ class Content:
 
     | field | meaning |
     |---|---|
-    | `positions` | None if the source did not report the size; the body is then the whole object |
-    | `origin` | `store`, `peer` or `upstream`; for a peer, `holder` is its name and `zone` its zone |
-    | `source` | the label in metrics: the origin, `in_flight` (a shared transfer) or `peer_in_flight` (a peer's) |
-    | `givers`, `relays` | the origins of the bytes, and the peers that passed them on; both grow on a resume |
+    | `positions` | the byte range of the body; None if the size is unknown, and the body is then the whole object |
+    | `origin` | the kind of source: `store`, `peer` or `upstream` |
+    | `holder`, `zone` | the name and the zone of the peer, if the source is one |
+    | `source` | the label in metrics: `origin`, `in_flight` (a transfer here) or `peer_in_flight` (a peer's) |
+    | `givers` | the members or sources from which the bytes originate; a resume adds to the list |
+    | `relays` | the peers that only passed the bytes on; a resume adds to the list |
     | `lineage` | the peers that the bytes pass through now, nearest first |
-    | `unshared` | to be called when other nodes cannot follow this response; it releases the leases |
+    | `unshared` | call this when other nodes cannot follow this response; it releases the leases |
     | `only_reader` | the holder serves the blob to no other node, so no follower is expected |
     | `stream` | the connection to the peer, if the body starts with one |
-    | `successor` | given the position reached, returns a better source for the rest, or None |
-    | `resumes` | the body is a resume loop already (`mirror.core.content.resuming`) |
+    | `successor` | takes the position reached, and returns a better source's content for the rest, or None |
+    | `resumes` | the body already continues from other sources after a failure (`mirror.core.content.resuming`) |
     """
 
     descriptor: Descriptor
@@ -184,18 +188,18 @@ class Source(Protocol):
         ...
 
     async def open(self, request: Request) -> Content:
-        """Open an object or the part of it that `request.range` names. Raises `SourceError`.
+        """Open an object, or the part of it that `request.range` names. Raises `SourceError`.
 
-        This returns when the first bytes have arrived, so until then the caller can still choose another source. The
-        positions are empty when the range lies outside the object (416). With `request.gaps` they may start behind
-        the pieces that have arrived meanwhile.
+        This returns only when the first bytes have arrived, so until then the caller can still choose another source.
+        The result's `positions` are empty if the range lies outside the object (416). With `request.gaps`, they may
+        start later than requested, after the pieces that have arrived in the meantime.
         """
         ...
 
 
 @dataclass(slots=True)
 class FileBody:
-    """A range of a file. The body owns the descriptor, so it can read an object to its end even if that is deleted."""
+    """A range of a file. The body owns the file descriptor, so it can read to the end even if the file is deleted."""
 
     descriptor: int
     positions: range
@@ -204,7 +208,7 @@ class FileBody:
     closed: bool = False
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the whole range as one piece."""
+        """Yield the whole range as one chunk."""
         piece = FilePiece(self.descriptor, self.positions.start, len(self.positions))
         if piece.length:
             yield piece
@@ -253,7 +257,7 @@ class ObservedBody:
 
     @property
     def taken(self) -> int:
-        """The number of bytes that the consumer has taken, including those of the current piece."""
+        """The number of bytes that the consumer has taken, including those of the current chunk."""
         return self._before + (0 if isinstance(self._piece, bytes) else self._piece.sent)
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
@@ -284,8 +288,9 @@ class ObservedBody:
 class FirstOf:
     """Tries several sources in order, and uses the first that has the object.
 
-    A source that lacks the object or fails is skipped. If any source failed, it may have had the object, so its
-    `UnavailableError` is raised (503). `NotFoundError` (404) is raised only if all sources lack the object.
+    A source that lacks the object or is unavailable is skipped. Other errors, such as a refusal, are raised at once. An
+    unavailable source may have had the object, so if no source succeeds, the last `UnavailableError` is raised (503).
+    `NotFoundError` (404) is raised only if all sources lack the object.
     """
 
     def __init__(self, sources: Sequence[Source]) -> None:

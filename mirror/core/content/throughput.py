@@ -1,4 +1,6 @@
-"""The kernel's byte counts for a connection. Spliced bytes never pass through Python, so only it can count them."""
+"""Reads the kernel's byte counts for a connection. Spliced bytes never pass through Python, so only the kernel can
+count them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ import termios
 from typing import Final
 
 FLOOR_BYTES_S: Final = 256_000
-"""A registry that sends fewer bytes per second is reported as slow."""
+"""The rate, in bytes per second, below which a registry is reported as slow."""
 _BYTES_RECEIVED_AT: Final = 128
 """The offset of `tcpi_bytes_received` in TCP_INFO (Linux 4.1)."""
 
@@ -26,7 +28,7 @@ def received_on(connection: socket.socket) -> int | None:
 
 
 def unread_on(connection: socket.socket) -> int:
-    """How many bytes wait for the reader; 0 if the connection is closed."""
+    """How many bytes have arrived but have not been read yet; 0 if the connection is closed."""
     try:
         return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
     except (OSError, ValueError):

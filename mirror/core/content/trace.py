@@ -1,12 +1,12 @@
-"""Records what happened to a request. Metrics, the log line of each pull and the page of recent pulls are built from
-this.
+"""Records what happened to a request. Metrics, the log line of each pull and the page of recent pulls use these
+records.
 
-Each request carries a *trace*. Code that leaves a source, tries a second one or resumes adds a *step* to it. A
-`ResponseRecord` describes the response: its status, its content, how much was sent and how fast. The HTTP layer reports
-both to an `Observer`.
+Each request carries a *trace*. Code that abandons a source, tries a second one or resumes a download adds a *step* to
+the trace. A `ResponseRecord` describes the response: its status, its content, how much was sent and how fast. The HTTP
+layer reports the steps and the response to an `Observer`.
 
-A trace's id follows the pull from node to node, in the header `Skvaller-Request`. A client may choose it, so it is
-accepted only if it is short and has no special characters.
+A trace's id follows the pull from node to node, in the header `Skvaller-Request`. A client may choose the id, so the
+agent accepts only a short one without special characters.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ _ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class What(StrEnum):
-    """The kind of a step. The first group says why a source did not serve the object, and the others how the pull
+    """The kind of a step.
+
+    The values from `ABSENT` to `OVER_QUOTA` say why a source did not serve the object. The others say how the pull
     continued.
     """
 
@@ -77,8 +79,10 @@ ASIDE: Final = frozenset({404, 503})
 MISSES: Final = frozenset(
     {What.ABSENT, What.STALE, What.FULL, What.UNAVAILABLE, What.CORRUPT, What.REFUSED, What.OVER_QUOTA}
 )
+"""The steps in which a source did not serve the object."""
 
 HERD: Final = frozenset({What.LED, What.FOLLOWED, What.ESCAPED})
+"""The steps that describe this node's role in a herd."""
 
 
 class Step(NamedTuple):
@@ -148,10 +152,10 @@ class RequestTrace:
 
 @dataclass(slots=True, eq=False)
 class ResponseRecord:
-    """Describes a response, and is filled in while that is sent. Durations are in seconds from `began_at`."""
+    """Describes a response. The fields are filled in while the response is sent. Durations are in seconds."""
 
     began_at: float
-    """A time of the monotonic clock."""
+    """When the request began, by the monotonic clock."""
     method: str = "GET"
     reader: str = ""
     """The name that the requesting member reports, or "" for the runtime."""
@@ -163,9 +167,9 @@ class ResponseRecord:
     message: str = ""
     """Why the response has no content."""
     first_byte_s: float = 0.0
-    """The time until the status line, which is sent when the first bytes have arrived."""
+    """The time from `began_at` until the status line, which is sent when the first bytes have arrived."""
     duration_s: float = 0.0
-    """The time until the last byte."""
+    """The time from `began_at` until the last byte."""
     source_s: float = 0.0
     """The time spent waiting for the source after the first bytes. The rest was spent waiting for the client."""
     progress: Callable[[], int] = int
@@ -173,7 +177,7 @@ class ResponseRecord:
     complete: bool = False
     """Whether all of the content was sent."""
     described: Digest | None = None
-    """The digest in a successful response without content, such as to a HEAD."""
+    """The digest that a successful response without content reports, such as the response to a HEAD."""
 
     @property
     def source(self) -> str:

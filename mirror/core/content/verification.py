@@ -1,11 +1,11 @@
 """Verifies small objects from a peer or a registry before their first byte goes to the runtime.
 
-A corrupt source is then simply replaced by another one. An object above `VERIFY_FIRST_BYTES_MAX` streams, and the
-runtime verifies it when it commits. A blob of unknown size is read up to that limit, for at most `SIZED_S`, in case it
-turns out to be small.
+If the bytes are wrong, the agent can then still use another source. An object above `VERIFY_FIRST_BYTES_MAX` is
+streamed unverified, and the runtime verifies it at the end. A blob of unknown size is read up to that limit, for at
+most `SIZED_S`, in case it turns out to be small.
 
-A transfer hashes a small blob itself while it arrives (`Request.hashes`). Otherwise each node of a chain would get the
-blob only after the previous node had all of it.
+A small blob that goes into a transfer is not verified here, because the transfer hashes it as it arrives
+(`Request.hashes`). Otherwise each node of a chain would get the blob only after the previous node had all of it.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ each request and delays the first byte.
 IN_MEMORY_BYTES_MAX: Final = 256 * 1024
 """A blob up to this size is kept in memory instead of a file. Nodes pass it on only when they have all of it."""
 SIZED_S: Final = 5.0
-"""How long a blob that may be small is read before it streams. A higher value verifies more slow blobs, and uses more
-of the time that a client waits for a response (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
+"""How long a blob that may be small is read into memory before it is streamed instead. A higher value verifies more
+slow blobs, but uses more of the time that a client waits for a response (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
+"""
 
 
 def hashed_on_its_way(request: Request, size: int | None) -> bool:
-    """Whether a transfer verifies the object before a runtime gets it. The smallest are verified in memory instead."""
+    """Whether the object is a blob that its transfer hashes as it arrives. Smaller blobs are verified in memory, and
+    larger ones by the runtime.
+    """
     return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
 
 
@@ -68,10 +71,11 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
 
 
 async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
-    """Verify a blob that is small or of unknown size, if it ends soon.
+    """Read a blob that is small or of unknown size into memory, and verify it if it ends within `SIZED_S` and `limit`
+    bytes.
 
-    Otherwise it streams, so that its bytes are not lost when the client times out. A blob that is known to be small is
-    still hashed then, and ends early if it is wrong.
+    Otherwise return a body that streams the blob, so that the client does not time out. If the blob is known to be
+    small, that body still hashes it, and fails before the last chunk if the hash is wrong.
     """
     clock = asyncio.get_running_loop().time
     until = clock() + SIZED_S
@@ -110,8 +114,10 @@ def _verified(content: Content, request: Request, data: bytes) -> Content:
 
 
 def read_manifest_type(said: str, data: bytes) -> str | None:
-    """Return the media type that the server reported (`said`), or else the manifest's own. None if it is not a
-    manifest.
+    """Return the media type of the manifest in `data`, or None if it is not a manifest.
+
+    `said` is the type that the server reported. It is used if it is a manifest type and `data` starts like a JSON
+    object. Otherwise the type is derived from `data`.
     """
     own = manifest_media_type(data)
     return said if is_manifest_type(said) and data.lstrip().startswith(b"{") else own
@@ -143,7 +149,9 @@ class _PartlyReadBody:
 
 
 class _HashedBody:
-    """A range of a body that is hashed whole. The last chunk is held back until the digest is verified."""
+    """Hashes a whole body, but yields only the range `positions`. The last chunk is withheld until the digest is
+    verified.
+    """
 
     def __init__(self, body: _PartlyReadBody, digest: Digest, positions: range) -> None:
         self._body = body

@@ -1,8 +1,8 @@
 """A non-blocking socket with any number of TLS layers: none, one, or two inside an https proxy's tunnel.
 
-Nothing is read before a caller asks for it. A slow reader therefore slows the server through TCP, and a plain body
-stays in the socket for the kernel to splice. The event loop's transports allow neither safely: they read ahead, and
-uvloop drops the bytes that it has not yet decrypted if the server closes while a TLS transport is paused.
+Nothing is read before a caller asks for it. So a slow reader slows the server through TCP, and an unencrypted body
+stays in the socket, from where the kernel can splice it. The event loop's transports cannot be used for this. They read
+ahead, and uvloop drops the bytes that it has not yet decrypted if the server closes while a TLS transport is paused.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 READ_BYTES: Final = 16 * 1024
-"""The size of a read outside a body. Body bytes that arrive with the head cannot be spliced."""
+"""The size of a read outside a body. It is small because body bytes that are read together with the head cannot be
+spliced.
+"""
 RECORD_BYTES_MAX: Final = 16 * 1024
 """The most plaintext in one TLS record (RFC 8446 section 5.1)."""
 DECRYPT_BYTES: Final = 128 * 1024
-"""The number of bytes passed to OpenSSL at a time. Its buffer never shrinks, and a small one stays in the CPU's
+"""The number of bytes passed to OpenSSL at a time. OpenSSL's buffer never shrinks, and a small buffer stays in the CPU
 cache.
 """
 
@@ -74,7 +76,8 @@ class Connection:
     async def receive(self, size: int = READ_BYTES) -> bytes:
         """Wait for the next bytes, about `size` at most. Returns b"" at the end of the stream. Raises `OSError`."""
         while not self._has_ended:
-            await self._wait_until_readable()  # also if bytes are there, so that a fast server cannot hog the loop
+            # Wait even if bytes are ready, so that a fast server cannot starve other tasks.
+            await self._wait_until_readable()
             if data := self.poll(size):
                 return data
             await self.send(b"")  # the server may be waiting for our part of a renegotiation
@@ -95,7 +98,7 @@ class Connection:
         return data
 
     def is_quiet(self) -> bool:
-        """Whether an idle connection is still open and has received no bytes, which would be mistaken for the next
+        """Whether an idle connection is still open and has received no bytes. Such bytes would be mistaken for the next
         response.
         """
         try:
@@ -104,7 +107,7 @@ class Connection:
             return False
 
     def cut(self) -> None:
-        """End the stream but keep the descriptor, which a thread may be splicing from."""
+        """Shut the connection down but keep its file descriptor open, because a thread may be splicing from it."""
         with suppress(OSError):  # already closed
             self.socket.shutdown(socket.SHUT_RDWR)
 

@@ -42,7 +42,9 @@ class InvalidResponseError(OSError):
 class ResponseParser:
     """Parses one response. `status` is 0 until the head is complete.
 
-    `head_bytes_max` limits each run of bytes that are not body. A response to HEAD has no body (`has_body`).
+    `head_bytes_max` limits the size of the head, and of any other run of bytes that are not part of the body, such as
+    trailers. `has_body` is false for a response to HEAD or CONNECT.
+
     llhttp parses heads and chunked bodies. Other bodies are only counted, which saves a copy and lets them be spliced.
     """
 
@@ -64,15 +66,17 @@ class ResponseParser:
         self._is_ambiguous = False
         self._failure: OSError | None = None
         self._llhttp = httptools.HttpResponseParser(self)
-        # Servers really send these, and none of them makes the end of a body uncertain.
+        # Real servers violate the grammar in these ways, and none of the violations makes the end of a body uncertain.
         self._llhttp.set_dangerous_leniencies(
             lenient_headers=True, lenient_optional_cr_before_lf=True, lenient_spaces_after_chunk_size=True
         )
 
     def parse(self, data: bytes) -> bytes:
-        """Parse the next bytes of the connection, b"" for its end, and return the body bytes among them.
+        """Parse the next bytes from the connection, and return the body bytes among them. Pass b"" when the connection
+        has ended.
 
-        A failure is left for `check` to raise, so that the valid bytes before it are not lost.
+        This method records a failure instead of raising it, so that the valid bytes before it are not lost. `check`
+        raises it.
         """
         if not data:
             self._parse_end()
@@ -95,14 +99,18 @@ class ResponseParser:
         return b"".join(chunks)
 
     def advance(self, size: int) -> None:
-        """Count bytes of the body. A caller that splices them past `parse` reports them here."""
+        """Count `size` bytes of the body. A caller that splices bytes instead of passing them to `parse` reports them
+        here.
+        """
         self._body_bytes += size
         self.is_complete = self._body_bytes == self.length
 
     def check(self) -> None:
         """Raise `InvalidResponseError` if the bytes so far are invalid, or `ConnectionError` if they ended early."""
         if self._failure is not None:
-            raise copy(self._failure)  # with its traceback it would keep the whole request in a reference cycle
+            # Raise a copy: the stored error would get a traceback, and keep the whole request alive in a reference
+            # cycle.
+            raise copy(self._failure)
 
     def release(self) -> None:
         """Parse nothing more. This breaks the reference cycle with llhttp, so that the memory is freed at once."""
@@ -144,7 +152,9 @@ class ResponseParser:
         return head
 
     def on_message_begin(self) -> None:
-        """Start a response. llhttp calls all `on_` methods. After a second response, the connection is not reused."""
+        """Called by llhttp, like all `on_` methods, when a response starts. If a second response follows the first, the
+        connection is not reused.
+        """
         self.keeps_connection = False
 
     def on_header(self, name: bytes, value: bytes) -> None:

@@ -22,7 +22,9 @@ T = TypeVar("T")
 
 
 class Pool:
-    """Closes an idle connection after `idle_s`, and the oldest one when more than `size_max` are idle."""
+    """A connection pool. It closes a connection that has been idle for `idle_s`, and the oldest idle one if more than
+    `size_max` are idle.
+    """
 
     def __init__(self, idle_s: float, size_max: int) -> None:
         self._idle_s = idle_s
@@ -47,9 +49,11 @@ class Pool:
         *,
         reuse: bool = True,
     ) -> T:
-        """Run `exchange` on an idle connection or a new one, which is closed if it raises.
+        """Run `exchange` on an idle connection to `server`, or on a new one from `connect`. If `exchange` raises, the
+        connection is closed.
 
-        The server may have just closed an idle connection. If one breaks, the exchange is repeated on a new one.
+        The server may have closed an idle connection just before it was reused. So if a reused connection breaks, the
+        exchange is repeated once on a new one.
         """
         connection = self._take(server) if reuse else None
         while True:
@@ -79,7 +83,9 @@ class Pool:
         return any(its == server and each.is_open for each, its in self._servers.items())
 
     def close(self, *, in_use: bool = False) -> None:
-        """Close the idle connections, and from now on each one that is returned. With `in_use`, close all now."""
+        """Close the idle connections, and from now on each connection that is returned. With `in_use`, also close the
+        connections that are in use.
+        """
         self._is_closed = True
         for connection in list(self._servers if in_use else self._idle):
             self._drop(connection)

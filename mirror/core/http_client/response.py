@@ -28,14 +28,20 @@ if TYPE_CHECKING:
     from mirror.core.oci import ByteRange
 
 GATHER_BYTES: Final = 512 * 1024
-"""The number of bytes that have to arrive before a body is read, because a wake-up costs more CPU than its bytes. It is
-lower at both ends of a body, and applies for at most `mirror.core.content.socket_to_file.GATHER_S`. A higher value
-would take up the TCP window, which a distant registry needs.
+"""How many bytes of a body collect in the socket before they are read, because frequent wake-ups cost more CPU than the
+reading.
+
+The number is lower at both ends of a body, and the wait lasts at most `mirror.core.content.socket_to_file.GATHER_S`. A
+higher value would fill the TCP receive window, which would slow down a distant registry.
 """
 READ_AHEAD_BYTES: Final = 1024 * 1024
-"""The size of each read for one of several parallel ranges. Their TCP windows add up, so each can spare more."""
+"""The size of each read when a blob is fetched as several parallel ranges. It can exceed `GATHER_BYTES` because each
+connection needs only a part of the total TCP window.
+"""
 PARTIAL_RECORD_BYTES: Final = 20 * 1024
-"""Up to this many of the missing bytes may have left the socket already, in an incomplete TLS record."""
+"""How many of a body's remaining bytes may already have been read from the socket, as an incomplete TLS record. A read
+must not wait for those.
+"""
 
 
 async def exchange(pool: Pool, connection: Connection, request: bytes, head_bytes_max: int) -> Response:
@@ -55,9 +61,12 @@ async def request_head(connection: Connection, request: bytes, head_bytes_max: i
 
 
 class Response:
-    """A response whose head has arrived, and its body (a `mirror.core.content.source.Body`). The caller closes it.
+    """A response whose head has arrived. It is also the `mirror.core.content.source.Body` of that response. The caller
+    closes it.
 
-    `length` is None for a body that is chunked or ends with the connection. `ahead` is what arrived with the head.
+    - `client` is the pool to which the connection returns.
+    - `length` is the length of the body, or None if the body is chunked or ends with the connection.
+    - `ahead` has the body bytes that arrived together with the head.
     """
 
     _init_released = released.Method("peer_connection.init_response")
@@ -73,15 +82,19 @@ class Response:
         self.silence_s: float | None = None
         """How long the server may pause within the body."""
         self.splices = False
-        """Whether `pieces` leaves a plain body in the socket. This needs a `length` and a `silence_s`."""
+        """Whether `pieces` leaves an unencrypted body in the socket for the consumer to splice. This needs a `length`
+        and a `silence_s`.
+        """
         self.is_read_ahead = False
-        """Whether no reader waits for the body yet. It is then read in steps of `READ_AHEAD_BYTES`."""
+        """Whether the body is being downloaded before any reader needs it. It is then read in steps of
+        `READ_AHEAD_BYTES`.
+        """
         self.other_origin = ""
         """The server that sent the response, if a redirect led away from the first server."""
         self.target = ""
-        """The path and query of the URL that sent it, which may hold a signature."""
+        """The path and query of the URL that sent the response. The query may hold a signature."""
         self.repeat: Callable[[ByteRange | None], Awaitable[Response]] | None = None
-        """Requests a range, or all, from the URL that sent this response (`mirror.upstream.client`)."""
+        """Requests a range, or the whole object, from the URL that sent this response (`mirror.upstream.client`)."""
         self._pool = client
         self._connection = connection
         self._buffered = ahead
@@ -92,8 +105,9 @@ class Response:
 
     @property
     def came(self) -> int:
-        """Roughly how many bytes of the body have reached this machine, read or not. It is `length` if that is
-        unknown.
+        """Roughly how many bytes of the body have reached this machine, whether or not they were read.
+
+        If the body is complete or the kernel reports no count, this is `length`, or 0 if that is unknown.
         """
         received = None if self.parser.is_complete else received_on(self._connection.socket)
         if received is None or self._body_begins_at is None:
@@ -153,7 +167,8 @@ class Response:
             if isinstance(error, OSError):
                 raise NoBodyError(f"reading the body: {reason(error)}") from error
             raise
-        # The runtime gets no status line before a small object is complete, so it would not wait any longer.
+        # A small object keeps the earlier timeout. The runtime gets no status line until such an object is complete,
+        # and would not wait longer for one.
         if request.kind is Kind.BLOB and (descriptor.size or inf) > IN_MEMORY_BYTES_MAX:
             self.silence_s = silence_s
         return Content(descriptor, positions, self, origin)
@@ -178,9 +193,10 @@ class Response:
             self._skip -= skipped
             chunk = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
             left = None if left is None else left - len(chunk)
-            yield chunk  # empty while bytes are skipped: the resume loop sees that the server is not silent
+            # The chunk is empty while bytes are skipped, which shows the resume loop that the server is not silent.
+            yield chunk
         if not self.over:
-            with suppress(OSError):  # the mark that ends a chunked body lets the connection be reused
+            with suppress(OSError):  # Read the final marker of a chunked body, so that the connection can be reused.
                 if data := self._connection.poll():
                     self.parser.parse(data)
         self.close()
@@ -191,7 +207,10 @@ class Response:
         return cast("AsyncGenerator[bytes, None]", self.pieces())
 
     async def _read_gathered(self, left: int | None) -> bytes:
-        """Read many bytes at a time. A body of unknown length is read at once, because its end would be seen late."""
+        """Wait until many bytes have arrived, and read them together.
+
+        If the length is unknown, read as soon as any arrive. Otherwise the last bytes of the body would be delayed.
+        """
         size_max = READ_AHEAD_BYTES if self.is_read_ahead else GATHER_BYTES
         size = min(left - PARTIAL_RECORD_BYTES, size_max) if left else 0
         if self._wanted and left and not self.is_read_ahead:
@@ -215,7 +234,7 @@ class Response:
 
     def cut(self) -> None:
         """Abort the body, so that its reader gets an error."""
-        if not self.over:  # else the connection may serve another request by now
+        if not self.over:  # Once the body is over, the connection may already serve another request.
             self._connection.cut()
 
     def close(self) -> None:

@@ -1,20 +1,30 @@
 """ASGI extensions that let an app send bytes from a file or a socket without reading them.
 
-If `scope["extensions"]` has one of these names, the app may send a message of that type instead of
+If `scope["extensions"]` has the name `ZERO_COPY_SEND` or `SPLICE`, the app may send a message of that type instead of
 `http.response.body`. The response must have a Content-Length, and ends with a final `http.response.body`.
 
-- `ZERO_COPY_SEND` is ASGI's standard "Zero Copy Send". Its keys are `file` (a descriptor, or an object that has one),
-  `offset` and `count` (by default from the file's position to its end), and `more_body`. This project adds `is_kept`
-  (see `mirror.core.content.chunks.FilePiece`).
-- `SPLICE` is this project's own. Its keys are `socket` (non-blocking), `count` (the number of bytes), and `silence_s`
-  (how long the socket may deliver nothing while the client is ready).
+`ZERO_COPY_SEND` is ASGI's standard "Zero Copy Send". Its keys are:
 
-For both, `send` returns once the kernel has all the bytes, or raises one of the errors below. After `EndedEarlyError`
-the response is correct so far, and can continue from another source. The scope's entry for `SPLICE` has two functions.
-`moved` returns how many bytes of the current message the kernel has. `source_s` returns how long the last message of
-either type waited for its file or socket.
+- `file`: a file descriptor, or an object that has one;
+- `offset` and `count`: the range to send, by default from the file's position to its end;
+- `more_body`: whether more of the body follows;
+- `is_kept`: this project's addition (see `mirror.core.content.chunks.FilePiece`).
 
-`REASON` is a key of `http.response.start`, with text to append to the status line. Other servers ignore it.
+`SPLICE` is this project's own extension. Its keys are:
+
+- `socket`: a non-blocking socket to read from;
+- `count`: the number of bytes to send;
+- `silence_s`: how long the socket may deliver nothing while the client is ready for more.
+
+For both types, `send` returns once the kernel has all the bytes, or raises one of the errors below. After
+`EndedEarlyError` the response is correct so far, and can continue from another source.
+
+`scope["extensions"][SPLICE]` has two functions, which apply to messages of both types:
+
+- `moved` returns how many bytes of the current message the kernel has accepted;
+- `source_s` returns how long the last message waited for its file or socket.
+
+`REASON` is an extra key of `http.response.start`, with text to append to the status line. Other servers ignore it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Keeps the client port of a stopping agent open for pulls that use parallel ranges.
 
 With `concurrent_layer_fetch_buffer`, containerd requests each part of a layer as `Range: bytes=N-` on a new connection,
-and hangs up when it has that part. It falls back to the registry only for the first part. A port that closed at once
-would therefore fail these pulls. All other pulls get 503 meanwhile, and fall back as they do from a closed port.
+and disconnects when it has that part. It falls back to the registry only if the first part fails. So closing the port
+at once would fail the pulls that are past their first part. While the port stays open, all other pulls get a 503, and
+fall back to the registry.
 """
 
 from __future__ import annotations
@@ -22,11 +23,16 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 NEXT_RANGE_S: Final = 10.0
-"""How long the next range of a layer may take to be requested: containerd's layers take turns."""
+"""How long a stopping agent waits for the next range of a layer. The pause can be long, because containerd alternates
+between layers.
+"""
 LAST_RANGES_S: Final = 1.0
-"""Replaces `NEXT_RANGE_S` once a response has reached the layer's end. Its last bytes may still be in a buffer."""
+"""The shorter wait that applies once a response has reached the layer's end. It is not zero, because that response's
+last bytes may still be in a buffer.
+"""
 CHECK_S: Final = 0.1
 LAYERS_MAX: Final = 1024
+"""The maximum number of layers that are tracked."""
 
 
 class RangedPulls:

@@ -1,6 +1,6 @@
 """Refuses new pulls when the process is about to run out of file descriptors. The runtime then uses the registry.
 
-The reserve is for gossip, health probes, responses in progress, and the refusals themselves.
+Some descriptors stay in reserve for gossip, health probes, responses in progress, and the refusals themselves.
 """
 
 from __future__ import annotations
@@ -23,11 +23,15 @@ if TYPE_CHECKING:
 RESERVED: Final = 64
 """The number of descriptors that new responses may not use, or a quarter of the limit if that is less."""
 ANSWER_DESCRIPTORS: Final = 8
-"""The most that one response needs: connections to the client and a source, their duplicates, a file, a pipe."""
+"""The most descriptors that one response needs: connections to the client and a source, their duplicates, a file and a
+pipe.
+"""
 UNSEEN_MAX: Final = 4096
-"""The margin for descriptors that are opened between two counts outside of responses, mostly idle connections."""
+"""The margin for descriptors that the estimate misses, which are mostly idle connections. Within this distance of the
+limit, the open descriptors are really counted.
+"""
 CONNECTIONS_SHARE: Final = 8
-"""The connections of one listener may use the descriptor limit divided by this."""
+"""One listener may have at most the descriptor limit divided by this number of connections."""
 
 log = logging.getLogger("mirror.server.descriptors")
 
@@ -39,7 +43,11 @@ def descriptor_limit() -> int:
 
 
 class Descriptors:
-    """Estimates the open descriptors by charging each response the maximum, and counts them only near the limit."""
+    """Tracks how many file descriptors are open.
+
+    Counting them is slow. So this class adds `ANSWER_DESCRIPTORS` to an estimate for each response, and counts only
+    when the estimate is near the limit.
+    """
 
     def __init__(self) -> None:
         self._used = _count_open()
@@ -54,9 +62,9 @@ class Descriptors:
         self._used += ANSWER_DESCRIPTORS
         if self._used + UNSEEN_MAX > usable:
             self._used = _count_open() + (self._opening + 1) * ANSWER_DESCRIPTORS
-        short, self._short = self._short, self._used > usable
+        was_short, self._short = self._short, self._used > usable
         if self._short:
-            if not short:
+            if not was_short:
                 log.warning(
                     "pulls are left to the registry, because only %d file descriptors may be open: raise the limit "
                     "(LimitNOFILE= of systemd, ulimit -n)",

@@ -1,8 +1,9 @@
-"""Reserves threads for libraries that start their own. They abort the process if they cannot, often without a message.
+"""Reserves threads for libraries that start their own. These libraries abort the process if a thread cannot be started,
+often without a message.
 
-ZeroMQ and gRPC start their threads when the agent starts, so the agent limits its own pool to leave them enough. libuv
-starts its threads at the first DNS lookup. That would be during a pull, when none may be left, so the agent triggers a
-lookup early.
+ZeroMQ and gRPC start their threads when the agent starts, so the agent limits its own thread pool to leave enough for
+them. libuv starts its threads at the first DNS lookup. That lookup would happen during a pull, when no thread may be
+left, so the agent triggers one at startup.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from contextlib import suppress
 from typing import Final
 
 ZEROMQ: Final = 2
+"""The number of threads that ZeroMQ starts."""
 LIBUV: Final = 4
+"""The number of threads that libuv starts."""
 GRPC: Final = 3
-"""gRPC also starts one thread per processor, but at least 4 and at most 16."""
+"""The fixed number of gRPC's threads. gRPC also starts one thread per processor, but at least 4 and at most 16."""
 OTHERS: Final = 4
-"""The watchdog, and short-lived threads such as those for gossip's DNS lookups."""
+"""The number of threads for the watchdog and for short-lived work, such as gossip's DNS lookups."""
 
 log = logging.getLogger("mirror.server.library_threads")
 
@@ -48,14 +51,14 @@ async def start_look_ups() -> None:
 
 def _count_startable(count: int) -> int:
     """Return how many threads can run at once, up to `count`, by starting them."""
-    tried = threading.Event()
+    release = threading.Event()
     threads: list[threading.Thread] = []
     with suppress(RuntimeError):
         for _ in range(count):
-            thread = threading.Thread(target=tried.wait, daemon=True)
+            thread = threading.Thread(target=release.wait, daemon=True)
             thread.start()
             threads.append(thread)
-    tried.set()
+    release.set()
     for thread in threads:
         thread.join()
     return len(threads)

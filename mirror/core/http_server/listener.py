@@ -36,7 +36,7 @@ log = logging.getLogger("mirror.http_server")
 
 BACKLOG: Final = 1024
 KEEP_ALIVE_S: Final = 75
-"""Longer than a runtime pauses between the objects of one pull."""
+"""How long an idle connection stays open. It is longer than a runtime's pauses between the objects of one pull."""
 
 
 class ListenError(Exception):
@@ -44,10 +44,12 @@ class ListenError(Exception):
 
 
 class HttpServer:
-    """Serves `app` on `address`:`port` from `bind` until `stop`. `observer` counts requests that exceed a limit.
+    """Serves `app` on `address`:`port`. Call `bind`, then `serve`, and finally `stop`.
 
-    With `drains`, the port stays open after `stop` for pulls in parallel ranges (`mirror.core.http_server.draining`).
-    `at_hand` is ignored; earlier releases pass it.
+    - `grace_s` is how long running responses may take to finish after `stop`.
+    - `observer` counts the requests that exceed a limit.
+    - `drains` keeps the port open after `stop` for pulls in parallel ranges (`mirror.core.http_server.draining`).
+    - `at_hand` is ignored. It exists because code written for earlier releases passes it.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class HttpServer:
         self.port = port
         self.socket: socket.socket | None = None
         self._zero_copy = ZeroCopy(observer)
-        protocol: Any = self._zero_copy.protocol  # uvicorn calls what it declares to be a class
+        protocol: Any = self._zero_copy.protocol  # uvicorn declares a class here, but any callable works
         if MISMATCH:
             log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)
             protocol = partial(LimitedProtocol, observer)
@@ -125,7 +127,9 @@ class HttpServer:
 
 
 class _Server(Server):
-    """uvicorn's server without its tick, which wakes ten times a second to check for a stop and to update the date."""
+    """uvicorn's server without its periodic tick, which would wake the process ten times a second to check for a stop
+    and to update the Date header.
+    """
 
     def __init__(self, config: Config, pulls: RangedPulls | None) -> None:
         super().__init__(config)
@@ -151,7 +155,9 @@ class _Server(Server):
 
 
 class _State(ServerState):
-    """What the connections of a server share. Without the tick, each response computes its own date."""
+    """The state that a server's connections share. The Date header is computed for each response, because `_Server` has
+    no tick to update it.
+    """
 
     @property
     def default_headers(self) -> list[tuple[bytes, bytes]]:

@@ -27,20 +27,28 @@ if TYPE_CHECKING:
     from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
 URL_BYTES_MAX: Final = 8 * 1024
-"""A path has at most 255 characters of name and 135 of digest. A paginated list adds the registry's own query."""
+"""The maximum length of a URL. A path has at most 255 characters of name and 135 of digest, and a paginated list adds
+the registry's own query.
+"""
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The limit for the request line and the headers together. Registry tokens can reach 16 KiB."""
 HEADERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""Pulls send no body. This allowance lets a client that pushes something small read why it was refused."""
+"""The maximum size of a request body. Pulls send none, but this allowance lets a client that pushes something small
+read why it was refused.
+"""
 LARGE_BODY: Final = "skvaller.large_body"
-"""An app sets this key in the scope of an authorized upload. It then limits the body's size and time itself."""
+"""The key that an app sets in the ASGI scope of an authorized upload. The app must then limit the body's size and
+duration itself.
+"""
 PIPELINED_MAX: Final = 16
 """The maximum number of requests on one connection that wait for an earlier response."""
 REQUEST_S_MAX: Final = 10.0
 """How long a request may take to arrive. For the first request, the time starts when the client connects."""
 CONNECTIONS_MAX: Final = 2048
-"""The limit per listener, or less if descriptors are scarce. An idle connection costs one and about 10 KiB."""
+"""The maximum number of connections per listener, or less if file descriptors are scarce. An idle connection costs one
+descriptor and about 10 KiB.
+"""
 _TLS_HANDSHAKE: Final = b"\x16\x03"
 
 
@@ -68,7 +76,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._body_bytes = 0
         self._deadline: asyncio.TimerHandle | None = None
         self.quiet_since = 0.0
-        """The loop's time at the end of the last response, or else at the start of the connection."""
+        """The event loop's time at the end of the last response, or else at the start of the connection."""
         self._only_probes = False
         self._has_received = False
         self._unsent = 0
@@ -76,7 +84,9 @@ class LimitedProtocol(HttpToolsProtocol):
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Accept the connection. If the listener is full, close the longest idle one, or else this one."""
+        """Accept the connection. If the listener is full, close the connection that has been idle longest, or this one
+        if none is idle.
+        """
         super().connection_made(transport)
         self.quiet_since = self.loop.time()
         self._set_deadline()
@@ -201,7 +211,9 @@ class LimitedProtocol(HttpToolsProtocol):
             self._deadline = None
 
     def resume_writing(self) -> None:
-        """Record that the client has read. The buffer may be just as full again at the next stall check."""
+        """Record that the client has read some bytes. The stall check could miss this, because the buffer may have
+        refilled by then.
+        """
         self._unsent = 0
         super().resume_writing()
 

@@ -1,7 +1,10 @@
 """Sends a file or a socket to a client with sendfile(2) or splice(2), so the bytes never enter this process.
 
-A sender hands the kernel what it accepts and then waits on the event loop, so a slow client costs no thread. It uses a
-duplicate of the connection's descriptor, because event loops refuse to watch the one that a transport uses.
+A sender gives the kernel as many bytes as it accepts, and then waits on the event loop, so a slow client needs no
+thread. The sender uses a duplicate of the connection's file descriptor, because event loops refuse to watch a
+descriptor that a transport uses.
+
+In this module, a *window* is the next `WINDOW_BYTES` of a file. It is unrelated to the windows of the spool.
 """
 
 from __future__ import annotations
@@ -29,22 +32,33 @@ if TYPE_CHECKING:
     from mirror.core.content.chunks import FilePiece, SocketPiece
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""The most that is sent in one turn of the event loop (0.3 to 0.6 ms). More delays other requests. Half of it costs a
-tenth more CPU per byte, because each window pushes the interpreter out of the processor's cache."""
+"""The most bytes that are sent in one iteration of the event loop, which takes 0.3 to 0.6 ms.
+
+A higher value delays other requests. Half of this value costs a tenth more CPU per byte, because each send pushes the
+interpreter out of the processor's cache.
+"""
 STALL_S: Final = 60.0
-"""How long a client may read nothing. Runtimes pause for seconds while they unpack."""
+"""How long a client may read nothing before it is disconnected. Runtimes pause for seconds while they unpack."""
 DISK_S: Final = 10.0
 """How long a disk may take to read one window before another source is tried."""
 UNSENT_BYTES_MAX: Final = 512 * 1024
-"""How much the kernel queues for a connection. Clients that fetch parallel ranges request "from here to the end" and
-hang up when they have their part, so a full queue (tcp_wmem, 4 MiB) would cross the network for nothing."""
+"""The initial limit for the unsent bytes that the kernel queues for a connection.
+
+Clients that fetch parallel ranges request everything from an offset on, and disconnect when they have their part. With
+the kernel's default queue (tcp_wmem, 4 MiB), those queued bytes would cross the network for nothing.
+"""
 UNSENT_SHARE: Final = 16
-"""The queue grows to this share of what the client has read: fewer wake-ups save a third of the CPU."""
+"""The limit for unsent bytes grows to the bytes already sent divided by this number. The fewer wake-ups save a third of
+the CPU time.
+"""
 PIPES_MAX: Final = 256
+"""The maximum number of pipes of one server. Further responses copy their bytes instead of splicing them."""
 PIPE_BYTES: Final = 256 * 1024
 LARGE_PIPE_BYTES: Final = 1024 * 1024
 LARGE_PIPES_MAX: Final = 4
-"""A large pipe saves a quarter of a relay's CPU, but all pipes of a user share 64 MiB (fs.pipe-user-pages-soft)."""
+"""How many pipes get `LARGE_PIPE_BYTES`. A large pipe saves a quarter of a relay's CPU time, but all pipes of a user
+share 64 MiB (fs.pipe-user-pages-soft).
+"""
 
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 _TCP_NOTSENT_LOWAT: Final = 25  # Linux 3.12; a Python that was built against older headers lacks the name
@@ -53,14 +67,15 @@ _TCP_NOTSENT_LOWAT: Final = 25  # Linux 3.12; a Python that was built against ol
 class Sender:
     """Sends one chunk of a response to a client, and counts the bytes in `sent`.
 
-    Both methods raise `ClientGoneError` if the client left or stalled, and another `OSError` if the source failed.
+    `send_file` and `send_socket` raise `ClientGoneError` if the client left or stalled, and another `OSError` if the
+    source failed.
     """
 
     def __init__(self, client: socket.socket) -> None:
         self._client = client
         self._waiter = _Waiter()
         self._is_aborted = False
-        self._waited_at = 0  # `sent` when the event loop last had a turn
+        self._waited_at = 0  # the value of `sent` when other tasks last had a chance to run
         self._limit_unsent(UNSENT_BYTES_MAX)
         self.sent = 0
         self.source_s = 0.0
@@ -76,7 +91,10 @@ class Sender:
         self._waiter.close()
 
     async def send_file(self, piece: FilePiece, disk: Executor) -> None:
-        """Send window by window. From the first window that is not in the page cache, a thread reads one ahead."""
+        """Send a range of a file, one window at a time.
+
+        Once a window is missing from the page cache, a thread of `disk` loads each further window before it is needed.
+        """
         file, stop = piece.descriptor, piece.start + piece.length
         cached_to, reading = piece.start, None
         while (position := piece.start + self.sent) < stop:
@@ -92,7 +110,9 @@ class Sender:
                 await self._wait_for_client()
 
     async def send_socket(self, piece: SocketPiece, pipe: tuple[int, int]) -> None:
-        """Splice through an empty pipe. Reads exactly the piece's length, so that the socket can be reused."""
+        """Splice bytes from a socket to the client through `pipe`, which must be empty. No more than the chunk's length
+        is read, so the socket can be reused.
+        """
         read_end, write_end = pipe
         while self.sent < piece.length:
             filled_to = self.sent + await self._fill_pipe(piece, write_end)
@@ -125,9 +145,10 @@ class Sender:
         self._count(size)
 
     async def _fill_pipe(self, piece: SocketPiece, write_end: int) -> int:
-        """Move what the source has into the pipe, at least one byte.
+        """Move the bytes that the source has ready into the pipe, and wait if there are none. Return their number.
 
-        On a slow link a wake-up costs more than its bytes, so the first wait is for many bytes, up to `GATHER_S`.
+        On a slow link, waking up for each packet would waste CPU. So the first wait lasts until many bytes have
+        arrived, or for `GATHER_S`.
         """
         left = piece.length - self.sent
         waited_s = 0.0
@@ -154,7 +175,7 @@ class Sender:
 
     def _limit_unsent(self, size: int) -> None:
         self._unsent_max = size
-        with suppress(OSError):  # the bytes go out all the same
+        with suppress(OSError):  # sending works without the limit too
             self._client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
 
     async def _wait_for_client(self) -> None:
@@ -181,7 +202,7 @@ class Sender:
             raise OSError(failure)
 
     async def _wait(self, timeout_s: float) -> float:
-        """Returns the seconds waited."""
+        """Wait until the waiter is woken or `timeout_s` has passed, and return the seconds waited."""
         began_at, self._waited_at = time.monotonic(), self.sent
         if not self._is_aborted:
             await self._waiter.until(began_at + timeout_s)
@@ -191,9 +212,10 @@ class Sender:
 
 
 class _Waiter:
-    """Waits for one descriptor at a time, with a deadline.
+    """Waits for one file descriptor at a time, with a deadline.
 
-    The watch and the timer outlast a wait. A blob has thousands of waits, and renewing both costs a fifth more CPU.
+    The descriptor stays registered and the timer keeps running between waits. A blob has thousands of waits, and
+    setting up both for each would cost a fifth more CPU.
     """
 
     def __init__(self) -> None:
@@ -216,7 +238,7 @@ class _Waiter:
             self._watched = None
 
     def until(self, deadline: float) -> asyncio.Future[None]:
-        """Completes at `wake`, or at the deadline (`time.monotonic`)."""
+        """Return a future that completes when `wake` is called, or at `deadline` (`time.monotonic`)."""
         self._woken, self._deadline = self._loop.create_future(), deadline
         if deadline < self._timer_at:
             self._set_timer()
@@ -246,7 +268,7 @@ class _Waiter:
 
 
 class Pipes:
-    """The pipes of one server. splice(2) needs one between two sockets."""
+    """Creates and counts the pipes of one server. splice(2) needs a pipe to move bytes between two sockets."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -270,9 +292,10 @@ class Pipes:
 
 
 def _is_cached(file: int, start: int, end: int) -> bool:
-    """Whether a window's first and last bytes are in the page cache. False if the filesystem cannot tell.
+    """Whether a window's first and last bytes are in the page cache.
 
-    Portable builds of Python, such as conda-forge's, cannot tell either: they lack preadv2(2).
+    Some filesystems cannot report that, and some builds of Python, such as conda-forge's, lack preadv2(2) to ask. The
+    result is then true only for a file in memory.
     """
     try:
         for position in (start, end - 1):
@@ -283,7 +306,9 @@ def _is_cached(file: int, start: int, end: int) -> bool:
 
 
 def _is_in_memory(file: int) -> bool:
-    """Whether a file is a memfd or on a tmpfs. Only those have seals, and they do not support RWF_NOWAIT."""
+    """Whether a file is a memfd or on a tmpfs. Only such files support F_GET_SEALS. They need this check because they
+    do not support RWF_NOWAIT.
+    """
     try:
         fcntl.fcntl(file, fcntl.F_GET_SEALS)
     except (OSError, AttributeError):
@@ -301,11 +326,12 @@ def _start_reading(disk: Executor, file: int, start: int, end: int) -> asyncio.F
 
 
 def _read_ahead(file: int, position: int, size: int) -> str:
-    """Load a window into the page cache, and close the file. Returns the error message, or "" on success.
+    """Load a window into the page cache, and close `file`. Return the error message, or "" on success.
 
-    It does not raise, because the response may have ended and no task may be waiting. /dev/null takes pages without
-    copying them, so one call waits for all of them. Many small reads would each take the interpreter's lock from the
-    event loop.
+    Errors are returned and not raised, because the response may have ended and no task would receive the exception.
+
+    The window is loaded by sending it to /dev/null, which copies nothing and needs only one call. Many small reads
+    would each take the interpreter's lock away from the event loop.
     """
     try:
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_SEQUENTIAL)  # WILLNEED would read single pages, at more CPU

@@ -1,7 +1,8 @@
 """Puts the cause of an error into the status line: `503 Service Unavailable: the name x cannot be resolved`.
 
-A runtime prints the status line of the first host that failed, which is the agent. It resolves tags with HEAD, so there
-is no body to print. ASGI has no reason phrase, so this module edits the line that uvicorn writes.
+When a pull fails, the runtime prints the status line of the first host that failed, which is the agent. The runtime
+resolves tags with HEAD, so the response has no body that could carry the cause. ASGI cannot set a reason phrase, so
+this module edits the line that uvicorn writes.
 
 Source: RFC 9112 section 4; containerd, core/remotes/docker/resolver.go (`Resolve`).
 """
@@ -17,13 +18,17 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 REASON_CHARACTERS_MAX: Final = 300
-"""The line ends up in the events of a pod, beside the runtime's own text."""
+"""The maximum length of the appended cause. It is short because the line appears in a pod's events, beside the
+runtime's own text.
+"""
 _UNPRINTABLE: Final = re.compile(r"[^!-~]+")
 
 
 @contextmanager
 def with_reason(cycle: Any, reason: str) -> Iterator[None]:
-    """Append `reason`, which may quote a registry, to the status line that uvicorn's `cycle` writes next."""
+    """Append `reason` to the status line that uvicorn's `cycle` writes next. The text is sanitized, because it may
+    quote a registry.
+    """
     transport = cycle.transport
     cycle.transport = _Appending(transport, _UNPRINTABLE.sub(" ", reason)[:REASON_CHARACTERS_MAX].strip().encode())
     try:

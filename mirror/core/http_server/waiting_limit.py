@@ -1,7 +1,8 @@
-"""Limits the requests that wait on one port, so that a hanging registry does not take all its connections.
+"""Limits how many requests may wait on one listener, so that requests for a hanging registry do not use all its
+connections.
 
-At the limit, the oldest request for the registry with the most waiters gets a 503. Its runtime then goes to that
-registry itself.
+At the limit, one request is *evicted*: the oldest of those for the registry that has the most waiting requests. It gets
+a 503, and its runtime then contacts that registry directly.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 WAITING_MAX: Final = 512
-"""A quarter of a port's connections (`mirror.core.http_server.request_limits`), and more than a node's pulls need: a
-runtime requests three layers of an image at a time.
+"""The maximum number of waiting requests.
+
+This is a quarter of a listener's connections (`mirror.core.http_server.request_limits`). It is more than a node's pulls
+need, because a runtime requests only three layers of an image at a time.
 """
 
 log = logging.getLogger("mirror.server.crowd")
@@ -32,7 +35,11 @@ class Crowd:
 
     @contextmanager
     def wait(self, registry: str, limit: asyncio.Timeout) -> Iterator[None]:
-        """Count a request as waiting. Enter `limit` inside this block. Raises `UnavailableError` if it is evicted."""
+        """Count a request as waiting during the `with` block. Raises `UnavailableError` if the request is evicted.
+
+        `limit` is the request's timeout, which the caller must enter inside the block. An eviction makes it expire at
+        once.
+        """
         waiting = self._waiting.setdefault(registry, [])
         waiting.append(limit)
         if (count := sum(map(len, self._waiting.values()))) > WAITING_MAX:

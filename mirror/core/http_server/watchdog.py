@@ -1,14 +1,18 @@
 """A thread that ends the process if the event loop hangs.
 
 A runtime whose mirror is gone falls back to the registry at once, but it waits for minutes if the mirror accepts a
-connection and never responds. So after the loop has been stuck for `CLOSE_AFTER_S`, the listening sockets are closed
-and connections are refused. After `EXIT_AFTER_S` the process exits. If the loop recovers in between, the agent shuts
-down cleanly: closed listeners cannot be reopened, and the supervisor restarts the agent.
+connection and never responds. So after the loop has been stuck for `CLOSE_AFTER_S`, the thread closes the listening
+sockets, and new connections are refused. After `EXIT_AFTER_S` the process exits. If the loop recovers in between, the
+agent shuts down cleanly, because closed listeners cannot be reopened. The supervisor then restarts the agent.
 
-The loop increments a counter (a *beat*), and the thread polls it once a second, or more often after a missed beat.
-Waking each other would cost several times as much. One sleep of the thread adds at most twice its planned length to the
-measured stall, so a process that was paused as a whole (SIGSTOP, a suspended machine) is not considered hung. With
-little CPU, the loop can wait for seconds behind other threads; `patience` extends the limits for that case.
+The loop regularly increments a counter (a *beat*). The thread polls the counter once a second, and more often after a
+missed beat. Polling takes several times less CPU than having the loop and the thread wake each other.
+
+Two rules prevent false alarms:
+
+- One sleep of the thread adds at most twice its planned length to the measured stall. So a process that was paused as a
+  whole (SIGSTOP, a suspended machine) is not considered hung.
+- With little CPU, the loop can wait for seconds behind other threads. The argument `patience` extends the limits then.
 """
 
 from __future__ import annotations
@@ -36,11 +40,13 @@ BEAT_S: Final = 0.5
 CALM_S: Final = 1.0
 """How often the thread checks for a beat."""
 TURN_S: Final = 0.25
-"""How often it checks while beats are missing."""
+"""How often the thread checks while beats are missing."""
 CLOSE_AFTER_S: Final = 3.0
+"""How long the loop may be stuck before the listening sockets are closed."""
 EXIT_AFTER_S: Final = 10.0
+"""How long the loop may be stuck before the process exits."""
 EXIT_CODE: Final = 70
-"""EX_SOFTWARE of sysexits.h."""
+"""The exit status after a hang: EX_SOFTWARE of sysexits.h."""
 
 
 class Watchdog:
@@ -123,16 +129,16 @@ class Watchdog:
 
 
 def _close_beneath(listener: socket.socket) -> None:
-    """Close the listening socket, but keep its descriptor valid for the loop by swapping in an unbound socket.
+    """Close the listening socket, but keep its file descriptor valid for the loop by swapping in an unbound socket.
 
-    After a plain shutdown, epoll would report an event. libuv expects only connections there, and would abort the
-    process.
+    After a plain shutdown(2), epoll would report an event on the socket. libuv expects only new connections there, and
+    would abort the process.
     """
     with socket.socket(listener.family, listener.type) as unbound:
         os.dup2(unbound.fileno(), listener.fileno(), inheritable=False)
 
 
 def _write_to_stderr(message: str) -> None:
-    # Bypass logging, because the loop may hang on its locks. A full disk behind stderr must not end this thread.
+    # Bypass logging, because the stuck loop may hold its locks. A failed write (a full disk) must not end this thread.
     with contextlib.suppress(OSError):
         os.write(2, f"skvaller watchdog: {message}\n".encode())

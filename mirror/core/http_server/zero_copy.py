@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.zero_copy")
 
 DISK_THREADS: Final = 4
-"""Threads that read cold files. They are separate from those that open files, so cold blobs do not delay a manifest."""
+"""The number of threads that load files into the page cache. They are separate from the threads that open files, so
+that reading large blobs from disk does not delay a manifest.
+"""
 _CYCLE: Final = frozenset(
     ["scope", "disconnected", "response_started", "response_complete", "chunked_encoding", "expected_content_length"]
 )
@@ -58,9 +60,10 @@ MISMATCH: Final = mismatch()
 
 
 class ZeroCopy:
-    """Makes the protocols of one server, and owns what they share: pipes, and threads that wait for the disk.
+    """Creates the protocol object for each connection of one server, and owns the pipes and disk threads that they
+    share.
 
-    `at_hand` is ignored; earlier releases pass it.
+    `at_hand` is ignored. It exists because code written for earlier releases passes it.
     """
 
     def __init__(self, observer: RefusalObserver | None = None, at_hand: object = None) -> None:
@@ -69,7 +72,9 @@ class ZeroCopy:
         self.disk = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
 
     def protocol(self, *args: Any, **kwargs: Any) -> ZeroCopyProtocol:
-        """A protocol for a new connection; takes the place of uvicorn's protocol class, and its arguments."""
+        """Return the protocol object for a new connection. uvicorn calls this method in place of its own protocol
+        class.
+        """
         return ZeroCopyProtocol(self, *args, **kwargs)
 
     def close(self) -> None:
@@ -78,7 +83,7 @@ class ZeroCopy:
 
 
 class ZeroCopyProtocol(LimitedProtocol):
-    """One connection of a client."""
+    """The protocol for one client connection. It adds the zero-copy extensions to `LimitedProtocol`."""
 
     def __init__(self, shared: ZeroCopy, *args: Any, **kwargs: Any) -> None:
         super().__init__(shared.observer, *args, **kwargs)
@@ -140,7 +145,9 @@ class ZeroCopyProtocol(LimitedProtocol):
             transport.set_write_buffer_limits()
 
     async def _send_zero_copy(self, cycle: RequestResponseCycle, piece: FilePiece | SocketPiece) -> bool:
-        """Returns False, with nothing sent, if no descriptor or pipe is available."""
+        """Send a chunk without copying it. Return False, with nothing sent, if no file descriptor or pipe is
+        available.
+        """
         with ExitStack() as stack:
             try:
                 duplicate = os.dup(self.transport.get_extra_info("socket").fileno())

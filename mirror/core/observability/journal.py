@@ -1,10 +1,15 @@
-"""Records recent requests, so that the log, the page and the commands can show what was pulled, from where, and why.
+"""Records recent requests, so that the log, the status page and the commands can show what was pulled, from where, and
+why.
 
 The journal observes the HTTP listeners (`mirror.core.content.trace.Observer`) and forwards each event to the next
-observer. It makes an entry and a log line for each response. Entries contain neither credentials nor content.
+observer. It makes an entry and a log line for each response to a request for an object. Entries contain neither
+credentials nor content.
 
-It keeps the responses in progress, the latest `RECENT_MAX` responses with content, and the last response for each of
-the `ENTRIES_MAX` objects and tags that local clients requested most recently.
+The journal keeps:
+
+- the responses in progress;
+- the latest `RECENT_MAX` finished responses with content;
+- the last response for each of the `ENTRIES_MAX` objects and tags that local clients requested most recently.
 """
 
 from __future__ import annotations
@@ -29,15 +34,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.journal")
 
 ENTRIES_MAX: Final = 2048
-"""About 2 MB of memory. A pull of an image makes about ten entries."""
+"""The maximum number of objects and tags whose last response is kept. They take about 2 MB, and an image has
+about ten.
+"""
 RECENT_MAX: Final = 512
 MESSAGE_CHARACTERS_MAX: Final = 500
 RATE_BYTES_MIN: Final = 1_000_000
-"""The log shows no rate for smaller responses, because it would mostly reflect latency."""
+"""The minimum size of a response whose rate is logged. The rate of a smaller one would mostly reflect latency."""
 SLOW_START_S: Final = 1.0
 """The log mentions a wait for the first byte only if it took this long."""
 PIECE: Final = "piece"
-"""The `face` of pieces sent to peers. They are listed while in progress, but not kept afterwards."""
+"""The value of `face` for pieces sent to peers. These responses are listed while in progress, but not kept
+afterwards.
+"""
 
 
 @dataclass(slots=True)  # not frozen, which would make creating one three times as slow
@@ -98,7 +107,9 @@ class Journal:
         self._running: dict[ResponseRecord, str] = {}
         self._number = 0
         self._tags: OrderedDict[tuple[str, str], str] = OrderedDict()
-        """Tags by repository and digest, from a runtime's HEAD for the tag until its GET for the digest."""
+        """The tags that were just resolved, by repository and digest. An entry lasts from a runtime's HEAD for the tag
+        until its GET for the digest, whose journal entry then shows the tag.
+        """
 
     def face(self, name: str, then: Observer) -> FaceJournal:
         """The observer for one listener (`client`, `peer` or `piece`). It forwards every event to `then`."""
@@ -133,7 +144,7 @@ class Journal:
         """Record that the content was sent in full, or that the source or the client aborted."""
         self._running.pop(answer, None)
         assert answer.request is not None
-        if face == PIECE:  # an object has about a hundred pieces
+        if face == PIECE:  # Pieces are not kept, because an object has about a hundred of them.
             log.debug("%s", _entry(answer, face, 0))
             return
         self._number += 1

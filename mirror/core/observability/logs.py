@@ -24,14 +24,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 WARNINGS_MAX: Final = 10
+"""How many warnings and errors with the same logger and format string are written within `WINDOW_S`."""
 WINDOW_S: Final = 60.0
-"""At most `WARNINGS_MAX` warnings and errors with the same format string are written within this time. The first one
-after the window says how many were left out.
-"""
+"""The period to which `WARNINGS_MAX` applies. The first such warning after the period says how many were left out."""
 KINDS_MAX: Final = 256
+"""The maximum number of format strings that the rate limit tracks."""
 LATE_S: Final = 0.05
+"""The maximum time for which the log line of a response is buffered."""
 LATE_MAX: Final = 256
-"""Log lines of responses are buffered for at most `LATE_S`, and at most `LATE_MAX` of them."""
+"""The maximum number of buffered log lines."""
 
 _HUMAN: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
@@ -50,7 +51,9 @@ def configure_logs(level: str, form: str) -> None:
 
 
 def _is_not_cancellation(record: logging.LogRecord) -> bool:
-    """When `grace_s` runs out, uvicorn logs how many responses it cancels, and then a traceback for each."""
+    """Filter out the tracebacks of cancelled responses. When `grace_s` runs out, uvicorn logs their number and would
+    add a traceback for each.
+    """
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
@@ -71,8 +74,8 @@ _EMPTY_RECORD: Final = {**vars(logging.LogRecord("", 0, "", 0, "%s", (), None)),
 class LateHandler(logging.StreamHandler[TextIO]):
     """Buffers the records that have `fields`, one per response, and writes them in batches.
 
-    Clients then never wait for the log, and a batch costs little more than one line. Any other record flushes the
-    buffer, so the order of lines is kept.
+    A client then rarely waits for a write to the log, and a batch costs little more than one line. Any other record
+    flushes the buffer, so the order of lines is kept.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -80,7 +83,9 @@ class LateHandler(logging.StreamHandler[TextIO]):
         self._records: list[logging.LogRecord] = []
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Add the record of a response straight to a batch that has begun, without running the filters."""
+        """Handle a record. As a shortcut, add a response's record directly to a batch that has begun, without running
+        the filters.
+        """
         if type(record) is AnswerRecord and self.lock is not None:
             with self.lock:
                 if 0 < len(self._records) < LATE_MAX - 1:

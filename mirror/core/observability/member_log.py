@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.members")
 
 BATCH_S: Final = 2.0
-"""The period at which events are logged together, so that a partition takes few lines."""
+"""How long events are collected before they are logged together, so that a network partition takes only a few lines."""
 NAMED_MAX: Final = 50
+"""The maximum number of members that one line names, and of different warnings about loopback addresses."""
 DOWN_MAX: Final = 10_000
-"""The most failed members that are remembered in order to log their return."""
+"""The maximum number of failed members that are remembered so that their return can be logged."""
 
 
 async def log_members(node: Node) -> None:

@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 REGISTRIES_MAX: Final = 32
-"""The first this many registries that clients request get their own label, and the rest share `other`. Each label costs
-a few dozen series.
+"""The maximum number of registries with a label of their own. Those requested later share `other`. Each label costs a
+few dozen series.
 """
 THROUGHPUT_BYTES_MIN: Final = 1_000_000
-"""The throughput of smaller objects is not recorded, because it mostly reflects latency."""
+"""The minimum size of a response whose throughput is recorded. That of a smaller one would mostly reflect latency."""
 
 PREFETCH_RESULTS: Final = ("present", "pulled", "refused", "disk", "deleted")
 INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
@@ -401,7 +401,9 @@ class FaceObserver:
 
 
 def _is_image(answer: ResponseRecord) -> bool:
-    """Whether the response was an image manifest. An index is not counted, because the client fetches one next."""
+    """Whether the response was an image manifest. An index does not count, because the client fetches an image manifest
+    next.
+    """
     is_manifest = answer.request is not None and answer.request.kind is Kind.MANIFEST
     return is_manifest and answer.content is not None and answer.content.descriptor.media_type not in INDEXES
 

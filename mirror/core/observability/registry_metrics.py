@@ -19,7 +19,9 @@ _LABELS: Final = ("registry", "state")
 
 
 def is_test_pull(registry: str) -> bool:
-    """Whether this registry cannot exist (RFC 6761). `skvaller doctor` pulls from such a name on purpose."""
+    """Whether this registry's name is reserved as invalid (RFC 6761). `skvaller doctor` pulls from such a name on
+    purpose.
+    """
     return registry.endswith(".invalid")
 
 
@@ -31,7 +33,7 @@ class RegistryCollector(Collector):
         self._label = label
 
     def collect(self) -> Iterable[Metric]:
-        """All families."""
+        """Return each registry's current state, and the time at which that state began."""
         lasted_s: dict[tuple[str, str], float] = {}
         for registry, status in self._states().items():
             if not is_test_pull(registry):

@@ -1,7 +1,9 @@
-"""Counts the content that is served twice because it was prefetched, so that the savings count each image once.
+"""Counts the content that is served twice because it was prefetched, so that the reported savings count each image
+once.
 
 The prefetcher downloads through the client listener like any client. When the runtime then pulls the image, the same
-objects are served again. Without the mirror they would have been downloaded once.
+objects are served again. Without the mirror they would have been downloaded only once, so the totals subtract the
+repeat.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 OWN_CLIENT: Final = "skvaller-prefetch"
 """The User-Agent of the prefetcher's own client."""
 OBJECTS_MAX: Final = 4096
-"""Prefetched objects that are remembered until their first pull. An image has about ten."""
+"""The maximum number of prefetched objects that are remembered until their first pull. An image has about ten."""
 
 
 class Repeats:
@@ -31,7 +33,11 @@ class Repeats:
         """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
 
     def sent(self, answer: ResponseRecord, size: int) -> None:
-        """Record `size` more bytes sent to a client. Counting only at the end would make the net total decrease."""
+        """Record `size` more bytes sent to a client.
+
+        Repeated bytes are counted as they are sent. If they were subtracted only at the end, the total of served bytes
+        would go down then.
+        """
         assert answer.content is not None
         digest = answer.content.descriptor.digest
         if digest in self._prefetched and _is_repeat(answer):
@@ -56,10 +62,11 @@ class Repeats:
 
 
 def _is_repeat(answer: ResponseRecord) -> bool:
-    """Whether the response may repeat a prefetch.
+    """Whether the response may be a repeat of a prefetch.
 
-    A second download from the registry does not, because it adds as much to the registry's bytes as to the served ones.
-    Neither does a blob from a peer: this node must have deleted its prefetched copy.
+    A second download from the registry is no repeat: it adds equally to the downloaded and the served bytes, so the
+    savings stay the same. A blob from a peer is no repeat either, because this node must have deleted its prefetched
+    copy.
     """
     assert answer.request is not None
     return answer.source != "upstream" if answer.request.kind is Kind.MANIFEST else answer.source == "store"

@@ -1,9 +1,11 @@
 """The totals of one run of the agent, from which the dashboard computes exact sums for a time range.
 
-`increase()` cannot do that for pulls, which come in bursts right after an agent starts. It ignores what a series held
-at its first scrape, it misses a restart if the counter has passed its old value by the next scrape, and it
-extrapolates. These series have a label `run` that is new for each process, so they never reset. Their total in a range
-is the last value, less the first one if the run began before the range (`k8s/dashboard.py`).
+Prometheus' `increase()` is not exact enough for pulls, which come in bursts right after an agent starts. It ignores the
+value that a series had at its first scrape. It misses a restart if the counter has passed its old value by the next
+scrape. It also extrapolates.
+
+These series have a label `run` that is new for each process, so they never reset. The total for a time range is the
+last value in the range. If the run began before the range, the first value is subtracted (`k8s/dashboard.py`).
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class RunCollector(Collector):
         self._started_at = time.monotonic()
 
     def collect(self) -> Iterable[Metric]:
-        """All families."""
+        """Yield the start time of the run, and its totals."""
         start = GaugeMetricFamily("skvaller_run_start_time_seconds", "Unix time of the agent's start.", labels=["run"])
         # The clock of a new node may be set after the agent has started.
         start.add_metric([self._run], round(time.time() - (time.monotonic() - self._started_at)))
